@@ -180,6 +180,11 @@ impl DataDir {
         self.0.join("incidents")
     }
 
+    /// The file with what is usual for each edge, route and instance.
+    pub(crate) fn usual_traffic(&self) -> PathBuf {
+        self.0.join("usual-traffic")
+    }
+
     /// The file with the recorded request kinds.
     pub(crate) fn recorded_requests(&self) -> PathBuf {
         self.0.join("recorded-requests")

@@ -1,11 +1,14 @@
-//! What callers' agents observe of whole exchanges. State kind: *ephemeral*.
+//! What callers' agents observe of whole exchanges. State kind: *ephemeral*, except that what is
+//! usual is kept in a file.
 //!
-//! The server that receives a report passes it on to the others once, so that a new leader knows what is
-//! usual. Symptoms are read from the leader, so that every server gives the same answer.
+//! The server that receives a report passes it on to the others once, so that a new leader knows
+//! what is usual. Symptoms are read from the leader, so that every server gives the same answer.
 
+mod baselines;
 mod history;
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +24,7 @@ use mesh_net::tasks::Stop;
 use mesh_raft::Node;
 use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::rpc_codec::write;
@@ -32,6 +36,7 @@ pub(crate) const SYMPTOMS: &str = "symptoms";
 const STEP_EVERY: Duration = Duration::from_secs(1);
 /// A step is followed by a pause of this many times its length, up to half of a report's period.
 const PAUSE_FACTOR: u32 = 4;
+const SAVE_EVERY: Duration = Duration::from_secs(600);
 const CALL_MAX: Duration = Duration::from_secs(2);
 /// The messages that may wait for the other servers.
 const UNSENT_MAX: usize = 256;
@@ -65,8 +70,14 @@ impl Exchanges {
             let of_node = state.services.get(&row.dst).and_then(|it| it.instances.get(&row.node));
             of_node.is_some_and(|instances| instances.contains_key(&row.instance))
         });
-        let (entries, entry) =
-            (report.routes.len() + report.instances.len(), (clock::now(), report));
+        let mut entries = report.routes.len() + report.instances.len();
+        if let Some(readings) = &mut report.readings {
+            readings.instances.retain(|row| is_own(row.service.as_str()));
+            readings.links.retain(|row| state.nodes.contains_key(&row.node));
+            entries += readings.instances.len() + readings.links.len();
+        }
+        report.node = Some(node.clone());
+        let entry = (clock::now(), report);
         if state.servers.len() > 1 {
             let mut unsent = self.unsent.lock().unpoisoned();
             let has_room = unsent.len() < UNSENT_MAX;
@@ -113,15 +124,31 @@ impl Exchanges {
     }
 }
 
-/// Judges the reports and passes them on, until `stop`.
+/// Judges the reports and passes them on, until `stop`. Keeps what is usual in `file`.
 pub(crate) async fn run(
-    exchanges: Arc<Exchanges>, node: Node, mut stop: Stop,
+    exchanges: Arc<Exchanges>, node: Node, file: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
+    let path = file.clone();
+    if let Ok(Some(stored)) = spawn_blocking(move || baselines::load(&path)).await {
+        *exchanges.monitor.lock().unpoisoned() = Monitor::resume(stored, clock::now());
+    }
+    let save = || {
+        let (exchanges, path) = (Arc::clone(&exchanges), file.clone());
+        spawn_blocking(move || {
+            let usual = exchanges.monitor.lock().unpoisoned().baselines();
+            baselines::save(&path, &usual);
+        })
+    };
     let judge = async {
+        let mut saved_at = Instant::now();
         loop {
+            if saved_at.elapsed() >= SAVE_EVERY {
+                let _ = save().await;
+                saved_at = Instant::now();
+            }
             let (started_at, exchanges) = (Instant::now(), Arc::clone(&exchanges));
             // A panic in that task has already been logged.
-            let _ = tokio::task::spawn_blocking(move || exchanges.step()).await;
+            let _ = spawn_blocking(move || exchanges.step()).await;
             let longest = Duration::from_millis(ExchangeReport::EVERY_MS / 2);
             sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(STEP_EVERY, longest)).await;
         }
@@ -138,6 +165,7 @@ pub(crate) async fn run(
         () = pass_on => {}
         () = stop.requested() => {}
     }
+    let _ = save().await;
     Ok(())
 }
 
@@ -149,4 +177,38 @@ pub(crate) async fn broadcast(node: &Node, call: &'static str, message: &(impl S
         calls.push(node.call(other, call, body.clone(), CALL_MAX));
     }
     join_all(calls).await;
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::evidence::{AttemptOutcome, HostReadings, LinkReadings, Sample};
+    use mesh_core::testing::{World, name};
+
+    use super::*;
+    use crate::rpc_codec::decode_rpc;
+
+    #[test]
+    fn other_servers_get_the_places_and_the_readings_of_the_reporting_node() {
+        let mut world = World::new();
+        world.node("caller", &["web"], 1);
+        world.node("callee", &["db"], 2);
+        world.host("callee", "db-1", "db", &[]);
+        let (mut report, mut sample) = (ExchangeReport::default(), Sample::default());
+        sample.record((AttemptOutcome::ServerError, 0), 50);
+        report.push_instance(name("db"), name("callee"), name("db-1"), sample);
+        let (mut readings, mut link) = (HostReadings::default(), LinkReadings::new(name("callee")));
+        (link.segments, link.retransmitted) = (100, 50);
+        readings.links.push(link);
+        (report.readings, report.node) = (Some(readings), Some(name("impostor")));
+        let exchanges = Exchanges::default();
+        exchanges.add_from_agent(&world.state, &name("caller"), report);
+        exchanges.step();
+        let passed: Symptoms = decode_rpc(&write(&*exchanges.symptoms()).unwrap()).unwrap();
+        let text = format!("{passed:?}");
+        assert_eq!(text, format!("{:?}", exchanges.symptoms()));
+        assert!(text.contains("bad: 50") && text.contains("Retransmissions"), "{text}");
+        assert!(text.contains("caller") && !text.contains("impostor"), "{text}");
+    }
 }

@@ -475,7 +475,12 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     );
     tasks.spawn(
         "exchanges",
-        crate::exchanges::run(Arc::clone(&server.exchanges), node(), tasks.stop_signal()),
+        crate::exchanges::run(
+            Arc::clone(&server.exchanges),
+            node(),
+            data_dir.usual_traffic(),
+            tasks.stop_signal(),
+        ),
     );
     tasks.spawn(
         "backups",

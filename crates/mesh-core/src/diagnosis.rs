@@ -1,18 +1,23 @@
-//! Decides whether traffic works and what the cause is, from the catalog, the agents' reports, recent
-//! flows and the symptoms in whole exchanges.
+//! Decides whether traffic works and what the cause is, from the catalog, the agents' reports,
+//! recent flows and the symptoms in whole exchanges.
 //!
 //! This module is the only place that does so. `mesh status`, `mesh doctor` and the
 //! `meshd_traffic_problems` metric all report its result, so they cannot disagree.
 
+mod candidates;
 mod causes;
 mod chains;
+mod changes;
 mod conditions;
 mod context;
 mod egress;
 mod endpoints;
+mod explanations;
 mod headline;
 mod hosts;
 mod kv;
+mod locations;
+mod memory;
 mod old_agents;
 mod peers;
 mod pools;
@@ -25,7 +30,9 @@ mod sites;
 mod sources;
 mod standbys;
 mod uncarried;
+mod unfelt;
 mod usage;
+mod verdicts;
 mod warning;
 
 use std::collections::BTreeSet;
@@ -38,6 +45,7 @@ pub use conditions::{
     PEER_UNREACHABLE, PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED, REGISTRATION_FAILED, SITE_LOGIN,
     SITE_NOT_LISTENING, STILL_SERVING, diagnose_hosts, diagnose_login, with_serving_hosts,
 };
+pub use memory::{IncidentKey, IncidentMemory};
 pub use peers::{describe_observed_peers, describe_peers};
 pub use pools::diagnose_pools;
 pub use secrets::secret_users;
@@ -313,8 +321,8 @@ pub fn diagnose(
     problems
 }
 
-/// Returns the problems of sites, secrets, egress, peers, cluster members, rollouts, registry sources, metering and
-/// the KV store.
+/// Returns the problems of sites, secrets, egress, peers, cluster members, rollouts, registry
+/// sources, metering and the KV store.
 pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
     diagnose_observed_edge(state, &PeerEvidence::default(), now)
 }
@@ -371,5 +379,7 @@ fn list<T: Display>(items: impl IntoIterator<Item = T>, separator: &str) -> Stri
 
 #[cfg(test)]
 mod causes_tests;
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

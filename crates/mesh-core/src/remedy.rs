@@ -1,8 +1,9 @@
-//! Every next step that a problem or a condition prints, if it has a command or comes from a server.
+//! Every next step that a problem or a condition prints, if it has a command or comes from a
+//! server.
 //!
-//! A command is complete. A word in capitals stands only for what the mesh cannot know, such as a file.
-//! The CLI's tests parse each command, and `tests/compat/clusters/test_remedies.py` runs it in the
-//! state that prints it, or names the test that does, or the reason why none does.
+//! A command is complete. A word in capitals stands only for what the mesh cannot know, such as a
+//! file. The CLI's tests parse each command, and `tests/compat/clusters/test_remedies.py` runs it
+//! in the state that prints it, or names the test that does, or the reason why none does.
 
 use std::fmt::{self, Display};
 
@@ -53,6 +54,11 @@ remedies! {
     check_authorizer(service) "its authorization service fails: see `mesh traffic tap {service} --duration 10s`";
     list_secrets(caller) "a header rule cannot use its secret: see `mesh service secret list --service {caller}`";
     check_caller(caller) "check whether that is intended; `mesh traffic stat {caller} --since 15m` shows what it calls";
+    read_caller_log(caller, service)
+        "the log of {caller} shows what it gets from {service}; then read the log of {service}";
+    compare_requests(caller, service)
+        "the log of {service} shows what is wrong with the requests of {caller}; if {caller} has \
+         changed, roll it back";
     await_cause() "run `mesh status` again in 15 seconds";
     ask_team(service) "ask the team of {service}, whose status has the details";
 
@@ -74,6 +80,16 @@ remedies! {
     open_path(node, from) "check the firewall, and `address` and `inbound` in agent.toml on {node}; `mesh doctor agent` on {from} tests the link";
     check_mtu(address, from) "TCP connects, so compare the MTUs on the path with `ping -c 1 -W 2 -M do -s 1400 {address}` on {from}, and check that its agent is not stopped; `mesh doctor agent` there tests the link";
     start_agent(node) "run `systemctl restart mesh-agent` on {node}; if it was running, `journalctl -u mesh-agent -n 50` there shows what stopped it";
+    start_host(node)
+        "check that {node} has power and a network; if it runs, run `systemctl restart mesh-agent` \
+         there, and `journalctl -u mesh-agent -n 50` shows what stopped the agent";
+    check_host(node)
+        "see `top` and `dmesg` on {node}; `mesh node drain {node}` moves its calls to other hosts";
+    check_path(from, node)
+        "check the network from {from} to {node}; `mesh doctor agent` on {from} tests the link";
+    check_hypervisor() "reduce the load on those hosts, or on the machine that they share";
+    raise_memory(service, node)
+        "raise the memory limit of {service} on {node}, or find its leak; see `dmesg` there";
     synchronize_clock(node) "check `timedatectl` on {node}, and run chrony or systemd-timesyncd";
     rejoin_clone() "on the clone, stop the agent, delete its data directory, and join it with a token for a new node";
     remove_revoked(node)

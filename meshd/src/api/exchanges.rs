@@ -2,6 +2,7 @@
 
 use mesh_core::api::WriteResponse;
 use mesh_core::evidence::ExchangeReport;
+use mesh_net::clock;
 
 use super::HandlerResponse;
 use super::error::Failure;
@@ -15,6 +16,7 @@ pub(super) fn report(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
         return Err(Failure::field("routes", "the report exceeds its limits: send it in parts"));
     }
     let state = request.server.node.state();
+    request.server.flows.sightings.note_responses(&state, &report, clock::now());
     request.server.exchanges.add_from_agent(&state, &node, report);
     HandlerResponse::json(&WriteResponse { revision: state.revision }, state.revision)
 }

@@ -1,8 +1,8 @@
 //! Serves the diagnosis of the mesh's traffic, and the time that agents compare their clocks with.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{
@@ -10,12 +10,12 @@ use mesh_core::api::{
     TrafficProblem, WriteResponse,
 };
 use mesh_core::diagnosis::{
-    Observed, PeerEvidence, REGISTRATION_FAILED, RecentTraffic, diagnose, diagnose_hosts,
-    diagnose_observed_edge, diagnose_pools, find_causes, with_serving_hosts,
+    IncidentKey, IncidentMemory, Observed, PeerEvidence, REGISTRATION_FAILED, RecentTraffic,
+    diagnose, diagnose_hosts, diagnose_observed_edge, diagnose_pools, find_causes,
+    with_serving_hosts,
 };
 use mesh_core::evidence::Symptoms;
-use mesh_core::name::{NodeName, ServiceName};
-use mesh_core::time::UnixMillis;
+use mesh_core::name::ServiceName;
 use mesh_core::trust::{Principal, Role};
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
@@ -42,23 +42,10 @@ const IDLE_EVERY: Duration = Duration::from_secs(15);
 /// In a large mesh, the pause after a diagnosis is this many times as long as it took.
 const PAUSE_FACTOR: u32 = 10;
 
-/// What identifies a problem while its message changes: its kind, service and node.
-type ProblemKey = (String, Option<ServiceName>, Option<NodeName>);
-
-/// A problem that returns within this time keeps its start, as one near a threshold does.
-const RECURRENCE_MS: u64 = 30_000;
-
-/// When a problem was first and last seen.
-#[derive(Debug)]
-struct Occurrence {
-    first: UnixMillis,
-    last: UnixMillis,
-}
-
-/// Remembers when each current problem began. State kind: *ephemeral*.
+/// Remembers the current and the recent incidents. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemTracker {
-    since: Mutex<BTreeMap<ProblemKey, Occurrence>>,
+    memory: Mutex<IncidentMemory>,
     latest: watch::Sender<Arc<Diagnosis>>,
     subscribed: Notify,
 }
@@ -88,25 +75,6 @@ impl ProblemTracker {
         self.subscribed.notify_one();
         receiver
     }
-
-    /// Sets the `since` of each problem to the earliest that it has had, which is `now` at the latest.
-    fn stamp(&self, incidents: &mut [Incident], now: UnixMillis) {
-        let mut since = self.lock();
-        for incident in incidents {
-            let seen =
-                since.entry(key_of(incident)).or_insert(Occurrence { first: now, last: now });
-            (seen.first, seen.last) = (seen.first.min(incident.problem.since.unwrap_or(now)), now);
-            incident.problem.since = Some(seen.first);
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ProblemKey, Occurrence>> {
-        self.since.lock().unpoisoned()
-    }
-}
-
-fn key_of(Incident { problem, .. }: &Incident) -> ProblemKey {
-    (problem.kind.clone(), problem.service.clone(), problem.node.clone())
 }
 
 /// Diagnoses the mesh periodically until `stop`, so that problems have a start time even if nobody
@@ -120,7 +88,7 @@ pub(crate) async fn track_problems(server: Arc<Server>, mut stop: Stop) -> Resul
 
 async fn diagnose_forever(server: &Server) -> Infallible {
     let tracker = &server.problems;
-    let (mut generation, mut previous) = (0, BTreeSet::<ProblemKey>::new());
+    let (mut generation, mut previous) = (0, BTreeSet::new());
     let mut open = OpenIncidents::default();
     loop {
         if tracker.latest.receiver_count() == 0 {
@@ -129,11 +97,9 @@ async fn diagnose_forever(server: &Server) -> Infallible {
         let started_at = Instant::now();
         let agents = agents(server).await;
         let incidents = evaluate(server, None, &agents);
-        let current: BTreeSet<ProblemKey> = incidents.iter().map(key_of).collect();
+        let current =
+            BTreeSet::from_iter(incidents.iter().map(|it| (IncidentKey::of(it), it.severity)));
         let now = clock::now();
-        tracker
-            .lock()
-            .retain(|key, seen| current.contains(key) || now.since(seen.last) <= RECURRENCE_MS);
         generation += u64::from(current != previous);
         previous = current;
         let events = open.update(&incidents, server.node.name(), now);
@@ -290,9 +256,12 @@ fn evaluate(
             now,
         );
         let is_visible = |ends: [&String; 2]| principal.is_none_or(|it| may_see(it, ends));
-        let mut incidents = find_causes(observed, &problems, is_visible);
-        server.problems.stamp(&mut incidents, now);
-        incidents
+        let incidents = find_causes(observed, &problems, is_visible);
+        let mut memory = server.problems.memory.lock().unpoisoned();
+        if !matches!(principal.and_then(Principal::role), Some(Role::Operator { .. })) {
+            memory.update(observed, &incidents);
+        }
+        memory.recall(incidents, now, is_visible)
     })
 }
 

@@ -292,7 +292,9 @@ impl<'a> AgentStream<'a> {
                     }
                     let (state, flows) = (self.distributor.node.state(), &self.distributor.flows);
                     flows.endpoints.record(&state, &report, clock::now());
-                    flows.sightings.note_callees(&state, &report, clock::now());
+                    if !self.caller.supports(Feature::ExchangeReports) {
+                        flows.sightings.note_callees(&state, &report, clock::now());
+                    }
                 }
                 ToServer::Report(report) => self.report.put(report),
                 ToServer::Demands(demands) => self.demands.put(demands),

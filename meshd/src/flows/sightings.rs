@@ -1,10 +1,11 @@
-//! Finds the hosts whose lease has expired, but which still exchange traffic with other hosts. State
-//! kind: *ephemeral*.
+//! Finds the hosts whose lease has expired, but which still exchange traffic with other hosts.
+//! State kind: *ephemeral*.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use mesh_core::catalog::Liveness;
+use mesh_core::evidence::{AttemptOutcome, ExchangeReport, Sample};
 use mesh_core::flow::{EndpointReport1, FlowReport1, Wire};
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::state::MeshState;
@@ -21,7 +22,22 @@ const SIGHTING_MS: u64 = 12_000;
 pub(crate) struct Sightings(Mutex<BTreeMap<NodeName, (UnixMillis, UnixMillis)>>);
 
 impl Sightings {
-    /// Notes the hosts that a caller has reached.
+    /// Notes the hosts that have responded to a caller.
+    pub(crate) fn note_responses(
+        &self, state: &MeshState, report: &ExchangeReport, now: UnixMillis,
+    ) {
+        use AttemptOutcome::{ClientError, GrpcStatus, Redirect};
+        let is_response = |outcome, _| matches!(outcome, ClientError | GrpcStatus | Redirect);
+        let has_responded = |sample: &Sample| {
+            sample.received > 0
+                || sample.count > sample.count_where(|outcome, code| !is_response(outcome, code))
+        };
+        let responded = report.instances.iter().filter(|row| has_responded(&row.sample));
+        responded.filter(|row| is_gone(state, &row.node)).for_each(|row| self.note(&row.node, now));
+    }
+
+    /// The same for an agent that reports no exchanges. It counts a call that was given up as a
+    /// success.
     pub(crate) fn note_callees(
         &self, state: &MeshState, report: &EndpointReport1, now: UnixMillis,
     ) {

@@ -32,6 +32,8 @@ class Incident:
     # What the commands of the first problem must print.
     remedy: str = ""
     prepare: Any = None
+    # A service that may be named first, if the true cause is named as a suspect.
+    suspect: str = ""
 
 
 def behave(*roles, **settings):
@@ -106,6 +108,13 @@ def rate_limit(shop):
 
 def kill_agent(role):
     return lambda shop: shop.hosts[role].kill("agent")
+
+
+def cut_power(shop):
+    host = shop.hosts["payments"]
+    chains = "chain {0} {{ type filter hook {0} priority 0; drop; }};".format
+    host.run("nft", f"table inet off {{ {chains('input')} {chains('output')} }}", user=0)
+    host.kill("agent")
 
 
 ERRORS = r"ledger-N .*failing.*affected: payments-N.*orders-N.*web-N.*site shop-N"
@@ -224,6 +233,36 @@ CATALOG = [
         both(refuse_clients, lambda shop: shop.kill("search")),
         {"db": "db-N .*closed at once", "search": "search-N"},
     ),
+    Incident("dead host", cut_power, {"payments": r"^h\d+: its agent is gone.*payments-N"}),
+    Incident(
+        "everybody refused", behave(*LEDGERS, errors=1, status=401), {"ledger": "ledger-N .*4xx"}
+    ),
+    Incident(
+        "store refuses",
+        lambda shop: shop.sql("revoke all on pace from app"),
+        {"db": "db-N .*likely cause|may also be db-N"},
+        suspect="ledger",
+    ),
+    Incident(
+        "release next door",
+        both(redeclare_ledgers(version=2), behave("payments", errors=1)),
+        {"ledger": "ledger-N .*likely cause.*ledger-N went from version 1 to 2"},
+        prepare=redeclare_ledgers(version=1),
+    ),
+    Incident(
+        "slow host",
+        behave(*LEDGERS, "search", delay=1.5),
+        {"ledger": r"^host h\d+ is the cause of delays in ledger-N, search-N"},
+        "[Dd]rain",
+        lambda shop: shop.move("search", beside="ledger"),
+        suspect="search",
+    ),
+    Incident(
+        "lossy path",
+        lambda shop: drop_packets(shop, "numgen random mod 100 < 25"),
+        {"ledger": r"between h\d+ and h\d+.*retransmits"},
+        "link",
+    ),
 ]
 
 
@@ -245,13 +284,14 @@ def run_remedy(shop, fix):
 def find_causes(shop, incident, status, is_alone):
     """Returns the shop's first problems, if they are the causes."""
     causes = {shop.name(role) for role in incident.causes}
+    named = causes | {shop.name(role) for role in [incident.suspect] if role}
     texts = {}
     for one in status["incidents"]:
         problem = one["problem"]
         # Other tests can take the CPU, and the services are then slow indeed.
         is_excused = problem["kind"] == "slow_responses" and not is_alone
         if shop.mentions(problem["service"] or "") and not is_excused:
-            assert problem["service"] in causes, f"{incident.name}: {one}"
+            assert problem["service"] in named, f"{incident.name}: {one}"
         names = (f"site {it['name']}" if it["is_site"] else it["name"] for it in one["affected"])
         details = "; ".join([*one["context"], f"affected: {', '.join(names)}", problem["fix"]])
         texts[f"{problem['message']}; {problem['fix']}"] = f"{problem['message']}; {details}"
@@ -313,8 +353,8 @@ def test_causes_are_named_and_can_be_read_after_a_restart(mesh):
 
 
 BATCHES = [CATALOG[first : first + 10] for first in range(2, len(CATALOG), 10)]
-# A fault of a health check, of the policy, of the network and of a database.
-SHORT_NAMES = ("wrong check", "typo in a rule", "partition", "locked table")
+# A fault of a health check, of the policy, of the network, of a database and of a host.
+SHORT_NAMES = ("wrong check", "typo in a rule", "partition", "locked table", "dead host")
 SHORT_BATCH = [incident for incident in CATALOG if incident.name in SHORT_NAMES]
 
 

@@ -116,11 +116,8 @@ def lose_host(shop):
     return host.name, rf"\b{host.name}\b", alerts
 
 
-BLAMES_SERVICE = pytest.mark.xfail(reason="the diagnosis names the host's service", strict=True)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", [crash, pytest.param(lose_host, marks=BLAMES_SERVICE)])
+@pytest.mark.parametrize("fault", [crash, lose_host])
 def test_one_outage_is_one_page(mesh, receiver, fault):
     front, alertmanager = open_front(mesh), start_alertmanager(mesh, receiver)
     start_prometheus(mesh, front, alertmanager)

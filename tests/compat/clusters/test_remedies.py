@@ -65,6 +65,8 @@ RUN_BY = {
         "wrong check": "see_service",
         "partition": "open_path",
         "resolver down": "repair_resolver",
+        "slow host": "check_host",
+        "lossy path": "check_path",
     },
     "compat/clusters/test_transparent.py": {
         "test_removed_host_is_refused_until_it_is_released": "release_node",
@@ -85,7 +87,7 @@ RUN_BY = {
 NOT_RUN = {
     "needs systemd, and no scenario of tests/hosts runs it": "fetch_keys start_agent read_errors "
     "synchronize_clock start_helper redirect_names restart_resolver route_aliases "
-    "enable_intercept",
+    "enable_intercept start_host raise_memory",
     "needs systemd and a container engine": "start_container_helper start_engine list_containers",
     "needs Kubernetes": "chain_plugin watch_pods",
     "needs a server that streams to an agent but fails its requests": "run_doctor",

@@ -69,10 +69,11 @@ class Shop:
     def sql(self, statement):
         return sql(self.hosts["db"], "host=127.0.0.1", statement)
 
-    def declare(self, role, check="/health", port=None):
+    def declare(self, role, check="/health", port=None, version=None):
         listen = '{{ service = "{}", listen = "127.0.0.1:{}" }}'.format
         upstreams = ", ".join(listen(self.name(to), self.port(role, to)) for to in CALLS[role])
         keys = f"user = {self.port(role)}\nupstreams = [{upstreams}]\n"
+        keys += f'meta = {{ version = "{version}" }}\n' if version else ""
         if role != "worker":
             keys += f"port = {port or self.port(role)}\n"
             keys += f'check = [{{ http = "{check}", interval = "2s" }}]' if check else ""
@@ -117,6 +118,14 @@ class Shop:
     def kill(self, *roles):
         for role in roles:
             self.hosts[role].kill(f"{role}-{self.number}")
+
+    def move(self, role, beside):
+        """Moves a service to the host of another."""
+        self.kill(role)
+        (self.mesh.home / f"{self.hosts[role].name}/services.d/{role}-{self.number}.toml").unlink()
+        self.hosts[role] = self.hosts[beside]
+        self.declare(role)
+        self.start(role)
 
     def open(self):
         site = {"calls": {"/": "127.0.0.1:8080"}, "host": f"shop-{self.number}.test"}

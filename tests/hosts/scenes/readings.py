@@ -75,6 +75,8 @@ def check_readings(sh: Callable[[str], str]) -> None:
     eventually("all restarts are counted", 30, lambda: counts("restarts", cart=1, shop=1, recs=3))
     if "memory" in controllers or os.path.isdir("/sys/fs/cgroup/memory"):
         counts("oom_kills", recs=3)
+        told = "recs was killed for memory 3 times"
+        eventually("status names the kills", 30, lambda: told in sh("mesh status || true"))
     else:
         print("    nothing limits the host's memory, so OOM kills are not checked")
 

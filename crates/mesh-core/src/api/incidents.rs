@@ -31,10 +31,14 @@ pub struct Incident {
     pub is_observed: bool,
     /// The instance, if it alone is the cause.
     pub instance: Option<InstanceId>,
-    /// The conditions of the cause's hosts, its load, and the last change before it began.
+    /// What the cause's hosts report, its load, the change that may have caused it, and other
+    /// suspects.
     pub context: Vec<String>,
     /// The services and sites that suffer from it, the nearest first.
     pub affected: Vec<Affected>,
+    /// Whether only symptoms show it, so that their end does not prove its end.
+    #[serde(skip)]
+    pub(crate) may_return: bool,
 }
 
 /// A service or a site that suffers from an incident.
@@ -72,7 +76,8 @@ impl Incident {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ExchangesResponse {
-    /// The time that the counts cover, in milliseconds. It is less than was asked for after a restart.
+    /// The time that the counts cover, in milliseconds. It is less than was asked for after a
+    /// restart.
     pub duration_ms: u64,
     /// The server's time.
     pub now: UnixMillis,

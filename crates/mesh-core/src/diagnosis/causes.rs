@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::candidates::Candidate;
 use super::chains::{SymptomGraph, may_be_passed_on};
+use super::changes::Changes;
 use super::context::{self, hosts_of};
+use super::explanations::{self, Trouble, Verdict};
 use super::requests::{self, FailingFlows};
-use super::{ProblemKind, RecentTraffic, STILL_SERVING, headline};
+use super::{IncidentKey, ProblemKind, RecentTraffic, headline, unfelt, verdicts};
 use crate::api::{
     Affected, AgentStatus, Event, Incident, IncidentList, NodeCondition, ProblemsResponse,
     TrafficProblem,
@@ -18,8 +21,6 @@ use crate::time::UnixMillis;
 
 /// A service that calls others is named only after this long, when their reports have arrived too.
 const HOLD_OFF_MS: u64 = 12_000;
-/// Silence within this time of the loss of an agent, or of another outage, is related to it.
-const RELATED_MS: u64 = 45_000;
 
 /// All that the servers know about traffic.
 #[doc(hidden)]
@@ -46,24 +47,25 @@ impl<'a> Observed<'a> {
     }
 }
 
-/// What an incident is about.
+/// Where a chain of symptoms ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause<'a> {
-    /// The problem at this index, which the catalog or a host shows.
-    Known(usize),
-    Service(&'a str),
-    /// A caller that sends much more than usual, or gives up sooner.
+enum Origin<'a> {
+    /// At a service, and perhaps at the problem with this index, which the catalog or a host
+    /// states.
+    Service(&'a str, Option<usize>),
+    /// At a caller that sends much more than usual, or gives up sooner.
     Caller(&'a str),
     /// The reports that would show it have not arrived yet.
     Unknown,
 }
 
-/// The symptoms of one cause.
+/// The symptoms of one origin, or of one cause.
 #[derive(Default)]
 struct Case<'a> {
     roots: Vec<&'a Symptom>,
     /// The symptoms that follow from those, the nearest first.
     links: Vec<&'a Symptom>,
+    is_firm: bool,
     is_outage: bool,
 }
 
@@ -82,25 +84,43 @@ pub fn find_causes(
 ) -> Vec<Incident> {
     let flows = requests::judge(observed.state, &observed.traffic.slots, observed.now, |_| true);
     let symptoms = relevant_symptoms(observed, &flows);
-    let inquiry =
-        Inquiry { observed, problems, graph: SymptomGraph::new(&symptoms), flows: &flows };
-    let cases = inquiry.cases(&symptoms);
+    let changes = if symptoms.is_empty() { Changes::default() } else { Changes::new(observed) };
+    let graph = SymptomGraph::new(&symptoms, &observed.symptoms.calls);
+    let inquiry = Inquiry { observed, problems, graph, flows: &flows };
+    let mut cases = inquiry.cases(&symptoms);
+    let unknown = cases.remove(&Origin::Unknown).filter(|case| case.is_outage);
+    let mut incidents = Vec::from_iter(unknown.and_then(|it| inquiry.unknown(&it, &is_visible)));
+    let (troubles, cases): (Vec<_>, Vec<_>) = cases
+        .into_iter()
+        .filter_map(|(origin, case)| Some((inquiry.trouble(origin, &case)?, case)))
+        .unzip();
     let mut absorbed = BTreeSet::new();
-    let mut incidents = Vec::new();
-    for (cause, case) in &cases {
-        absorbed.extend(if let Cause::Known(at) = cause { Some(*at) } else { None });
+    for verdict in explanations::choose(observed, &changes, &troubles) {
+        let case = Case::merge(verdict.troubles.iter().map(|at| &cases[*at]));
+        absorbed.extend(verdict.troubles.iter().filter_map(|at| troubles[*at].stated));
         // A service whose checks fail with what it calls has no fault of its own.
         let lacking =
             case.links.iter().filter(|it| it.outcome() == Some(AttemptOutcome::NoEndpoint));
         absorbed.extend(lacking.filter_map(|symptom| inquiry.unavailable(&symptom.dst)));
-        incidents.extend(inquiry.incident(*cause, case, &is_visible));
+        incidents.extend(inquiry.incident(&verdict, &troubles, &case, &is_visible));
     }
-    let silences = inquiry.silences(&symptoms, &incidents, &is_visible);
+    let silences =
+        unfelt::silences(observed, &changes, &symptoms, problems, &incidents, &is_visible);
     incidents.extend(silences);
+    for node in context::lost_hosts(observed).into_keys() {
+        let own = incidents.iter_mut().find(|it| is_of_host(&it.problem, node));
+        absorbed.extend(own.into_iter().flat_map(|it| inquiry.absorb_problems_of(node, it)));
+    }
     incidents.sort_by_key(|it| {
         (it.severity, it.problem.service.is_none() && it.problem.node.is_none(), it.problem.since)
     });
-    let rest = problems.iter().enumerate().filter(|(at, _)| !absorbed.contains(at));
+    let mut incidents = merge_by_subject(incidents);
+    incidents.extend(unfelt::crash_loops(observed, &incidents, &is_visible));
+    let told = BTreeSet::from_iter(incidents.iter().map(|it| it.problem.message.clone()));
+    let rest = problems
+        .iter()
+        .enumerate()
+        .filter(|(at, it)| !absorbed.contains(at) && !told.contains(&it.message));
     incidents.extend(rest.map(|(_, problem)| Incident::new(problem.clone())));
     incidents
 }
@@ -113,14 +133,23 @@ impl From<ProblemsResponse> for IncidentList {
 
 impl Incident {
     /// Creates one about which no more is known than `problem`.
-    fn new(problem: TrafficProblem) -> Self {
+    pub(super) fn new(problem: TrafficProblem) -> Self {
         let (severity, context, affected) =
             (ProblemKind::severity_of(&problem.kind), Vec::new(), Vec::new());
-        Self { problem, severity, is_observed: false, instance: None, context, affected }
+        Self {
+            problem,
+            severity,
+            is_observed: false,
+            instance: None,
+            context,
+            affected,
+            may_return: false,
+        }
     }
 }
 
-/// Returns the symptoms from exchanges and flows, without those that the state shows to be harmless.
+/// Returns the symptoms from exchanges and flows, without those that the state shows to be
+/// unfelt.
 fn relevant_symptoms(observed: Observed<'_>, flows: &FailingFlows) -> Vec<Symptom> {
     let state = observed.state;
     let gateways = BTreeSet::from_iter(state.sites().map(|site| site.gateway.as_str()));
@@ -146,25 +175,57 @@ fn relevant_symptoms(observed: Observed<'_>, flows: &FailingFlows) -> Vec<Sympto
     all
 }
 
+impl<'a> Case<'a> {
+    fn merge<'b>(cases: impl Iterator<Item = &'b Self>) -> Self
+    where
+        'a: 'b,
+    {
+        let mut all = Self::default();
+        for case in cases {
+            all.roots.extend(&case.roots);
+            case.links.iter().for_each(|link| add_new(&mut all.links, link));
+            all.is_outage |= case.is_outage;
+        }
+        all
+    }
+
+    fn since(&self) -> Option<UnixMillis> {
+        self.roots.iter().map(|symptom| symptom.since).min()
+    }
+}
+
 impl<'a> Inquiry<'a> {
-    fn cases(&self, symptoms: &'a [Symptom]) -> BTreeMap<Cause<'a>, Case<'a>> {
-        let mut cases = BTreeMap::<Cause<'a>, Case<'a>>::new();
+    /// Follows the firm symptoms to their origins. The others can only support an explanation.
+    fn cases(&self, symptoms: &'a [Symptom]) -> BTreeMap<Origin<'a>, Case<'a>> {
+        let mut cases = BTreeMap::<Origin<'a>, Case<'a>>::new();
         for symptom in symptoms.iter().filter(|it| it.is_firm && it.change != Change::Silent) {
             let (chain, is_outage) = (self.graph.follow(symptom), is_outage(symptom));
             for &root in &chain.roots {
-                let case = cases.entry(self.cause(root)).or_default();
-                case.is_outage |= is_outage;
+                let case = cases.entry(self.origin(root)).or_default();
+                (case.is_firm, case.is_outage) = (true, case.is_outage || is_outage);
                 add_new(&mut case.roots, root);
                 chain.links_to(root).into_iter().for_each(|link| add_new(&mut case.links, link));
             }
         }
-        cases.retain(|cause, case| *cause != Cause::Unknown || case.is_outage);
+        let origins =
+            BTreeSet::from_iter(cases.values().flat_map(|it| &it.roots).map(|it| &it.dst));
+        let rest = symptoms.iter().filter(|it| it.is_harm() && !origins.contains(&it.dst));
+        // What a service passes on does not make one of its instances worse than the others.
+        let is_own =
+            |it: &&'a Symptom| it.instance.is_some() || self.graph.follow(it).links.is_empty();
+        for symptom in rest.filter(|_| !origins.is_empty()).filter(is_own) {
+            cases
+                .entry(Origin::Service(symptom.dst.as_str(), None))
+                .or_default()
+                .roots
+                .push(symptom);
+        }
         cases
     }
 
-    fn cause(&self, root: &'a Symptom) -> Cause<'a> {
+    fn origin(&self, root: &'a Symptom) -> Origin<'a> {
         if !root.is_harm() {
-            return Cause::Caller(&root.src);
+            return Origin::Caller(&root.src);
         }
         let (service, Observed { symptoms, now, .. }) = (root.dst.as_str(), self.observed);
         let own = self.graph.of(service).filter(|other| may_be_passed_on(other));
@@ -172,12 +233,42 @@ impl<'a> Inquiry<'a> {
         let is_denied = root.outcome() == Some(AttemptOutcome::Denied);
         let known = || self.unavailable(&root.dst).or_else(|| self.host_fault(root));
         match known().filter(|_| !is_denied) {
-            Some(at) => Cause::Known(at),
             None if may_be_passed_on(root) && is_recent && symptoms.callers.contains(service) => {
-                Cause::Unknown
+                Origin::Unknown
             }
-            None => Cause::Service(service),
+            stated => Origin::Service(service, stated),
         }
+    }
+
+    fn trouble(&self, origin: Origin<'a>, case: &Case<'a>) -> Option<Trouble<'a>> {
+        let root = self.clearest(case)?;
+        let symptoms = self.graph.of(root.dst.as_str()).filter(|it| it.is_harm()).collect();
+        let stated = if let Origin::Service(_, stated) = origin { stated } else { None };
+        // A symptom that is not firm may be older than the trouble, and have nothing to do with it.
+        let firm = case.roots.iter().filter(|symptom| symptom.is_firm);
+        let since = firm.map(|symptom| symptom.since).min().unwrap_or(root.since);
+        Some(Trouble { root, symptoms, since, is_firm: case.is_firm, stated })
+    }
+
+    /// Returns the problems that follow from the loss of `node`, and adds their services to
+    /// `incident`.
+    fn absorb_problems_of(&self, node: &NodeName, incident: &mut Incident) -> Vec<usize> {
+        use ProblemKind::{NoEndpoint, UnreachableHost};
+        let mut absorbed = Vec::new();
+        for (at, problem) in self.problems.iter().enumerate() {
+            let is_only_there =
+                |it: &&ServiceName| hosts_of(self.observed.state, it) == [node].into();
+            let service = problem.service.as_ref().filter(|_| is_of(problem, &[NoEndpoint]));
+            if let Some(name) = service.filter(is_only_there).map(ServiceName::to_string) {
+                incident.affected.retain(|it| it.is_site || it.name != name);
+                let effect = headline::NO_ENDPOINT.to_owned();
+                incident.affected.insert(0, Affected { name, is_site: false, effect });
+                absorbed.push(at);
+            } else if is_of(problem, &[UnreachableHost]) && problem.node.as_ref() == Some(node) {
+                absorbed.push(at);
+            }
+        }
+        absorbed
     }
 
     /// Returns the problem that leaves `service` without an endpoint or a secret.
@@ -216,36 +307,67 @@ impl<'a> Inquiry<'a> {
         })
     }
 
-    fn incident(
-        &self, cause: Cause<'a>, case: &Case<'a>, is_visible: &impl Fn([&String; 2]) -> bool,
+    fn unknown(
+        &self, case: &Case<'a>, is_visible: &impl Fn([&String; 2]) -> bool,
     ) -> Option<Incident> {
-        let root = self.clearest(case)?;
-        let since = case.roots.iter().map(|symptom| symptom.since).min()?;
-        let shows = |symptom: &Symptom| is_visible([&symptom.src, &symptom.dst.to_string()]);
-        let problem = match cause {
-            Cause::Known(at) => self.problems.get(at)?.clone(),
-            Cause::Unknown => ProblemKind::FailingRequests.problem(
-                "requests are failing, and the reports that show where it begins are on their way"
-                    .to_owned(),
-                remedy::await_cause(),
-            ),
-            Cause::Service(_) | Cause::Caller(_) if !case.roots.iter().any(|it| shows(it)) => {
-                headline::of_other_team(root, case.is_outage)
-            }
-            Cause::Service(_) | Cause::Caller(_) => self.problem(root, case),
-        };
-        let mut incident = Incident::new(TrafficProblem { since: Some(since), ..problem });
+        let message =
+            "requests are failing, and the reports that show where it begins are on their way";
+        let problem =
+            ProblemKind::FailingRequests.problem(message.to_owned(), remedy::await_cause());
+        let incident = self.observed_incident(problem, case, is_visible);
+        incident.affected.iter().any(|it| !it.is_site).then_some(incident)
+    }
+
+    fn observed_incident(
+        &self, problem: TrafficProblem, case: &Case<'a>, is_visible: &impl Fn([&String; 2]) -> bool,
+    ) -> Incident {
+        let mut incident = Incident::new(TrafficProblem { since: case.since(), ..problem });
         incident.is_observed = true;
         incident.affected = self.affected(case, incident.problem.service.as_ref());
         incident.affected.retain(|it| it.is_site || is_visible([&it.name, &it.name]));
-        let is_own = case.roots.iter().any(|symptom| shows(symptom));
-        if is_own && cause != Cause::Unknown {
-            let is_named = matches!(cause, Cause::Service(_));
-            incident.instance = root.instance.clone().filter(|_| is_named).map(|(_, id)| id);
-            incident.context = context::of(self.observed, &self.graph, root, &incident.problem);
+        incident
+    }
+
+    fn incident(
+        &self, verdict: &Verdict<'a>, troubles: &[Trouble<'a>], case: &Case<'a>,
+        is_visible: &impl Fn([&String; 2]) -> bool,
+    ) -> Option<Incident> {
+        let (observed, cause, root) = (self.observed, &verdict.cause, self.clearest(case)?);
+        let shows = |symptom: &&Symptom| is_visible([&symptom.src, &symptom.dst.to_string()]);
+        let is_own = case.roots.iter().any(shows);
+        let victims = BTreeSet::from_iter(case.roots.iter().map(|symptom| &symptom.dst));
+        let indirect = verdicts::problem(observed, cause, &victims, root, case.is_outage);
+        let is_direct = indirect.is_none();
+        let problem = match (cause.candidate, indirect) {
+            (Candidate::Stated(at), _) => self.problems.get(at)?.clone(),
+            (_, Some(problem)) if is_own || problem.service.is_none() => problem,
+            (_, Some(problem)) => {
+                headline::of_other_team(problem.service?.as_str(), root, case.is_outage)
+            }
+            (_, None) if is_own => self.problem(root, case),
+            (_, None) => {
+                let name = if root.is_harm() { root.dst.as_str() } else { &root.src };
+                headline::of_other_team(name, root, case.is_outage)
+            }
+        };
+        let mut incident = self.observed_incident(problem, case, is_visible);
+        let is_stated = matches!(cause.candidate, Candidate::Stated(_) | Candidate::LostHost(_));
+        let is_by_application =
+            root.outcome() != Some(AttemptOutcome::NoEndpoint) && may_be_passed_on(root);
+        incident.may_return = !is_stated && is_by_application;
+        if is_own && !matches!(cause.candidate, Candidate::LostHost(_)) {
+            let instance = root.instance.clone().filter(|_| is_direct && !is_stated);
+            incident.instance = instance.map(|(_, id)| id);
+            let (ending, suspects) = verdicts::suspects(observed, verdict, troubles, root);
+            let figures = (!is_direct && shows(&root)).then(|| self.problem(root, case).message);
+            let context = context::of(observed, &self.graph, root, &incident.problem);
+            let since = verdict.troubles.iter().map(|at| troubles[*at].since).min()?;
+            let change = cause.change.map(|change| change.describe(since));
+            incident.problem.message.push_str(&ending);
+            incident.context =
+                figures.into_iter().chain(context).chain(change).chain(suspects).collect();
         }
-        let is_shown = is_own || matches!(cause, Cause::Known(_));
-        (is_shown || incident.affected.iter().any(|it| !it.is_site)).then_some(incident)
+        (is_own || is_stated || incident.affected.iter().any(|it| !it.is_site)).then_some(incident)
     }
 
     /// Returns the symptom that says most about the cause of `case`.
@@ -313,77 +435,40 @@ impl<'a> Inquiry<'a> {
         }
         all
     }
-
-    /// Reports the callers that have fallen silent, unless one of `incidents` is the reason.
-    fn silences(
-        &self, symptoms: &'a [Symptom], incidents: &[Incident],
-        is_visible: &impl Fn([&String; 2]) -> bool,
-    ) -> Vec<Incident> {
-        let is_silent = |symptom: &&Symptom| symptom.change == Change::Silent;
-        let first = symptoms.iter().filter(is_silent).filter(|symptom| {
-            !self.graph.of(&symptom.src).any(|other| is_silent(&other))
-                && is_visible([&symptom.src, &symptom.dst.to_string()])
-        });
-        let mut by_caller = BTreeMap::new();
-        for symptom in first {
-            let Ok(caller) = symptom.src.parse::<ServiceName>() else { continue };
-            let is_near = |since: UnixMillis| since.0.abs_diff(symptom.since.0) <= RELATED_MS;
-            let is_own = |problem: &TrafficProblem| problem.service.as_ref() == Some(&caller);
-            let involves = |it: &Incident| {
-                is_own(&it.problem) || it.affected.iter().any(|one| one.name == symptom.src)
-            };
-            let is_explained = self.problems.iter().any(is_own)
-                || incidents.iter().any(|it| involves(it) && it.problem.since.is_some_and(is_near));
-            let problem = match self.lost_host(&caller, is_near) {
-                _ if is_explained => continue,
-                Some(node) => headline::of_lost_caller(symptom, &caller, node),
-                None if symptom.is_firm
-                    && context::is_unplanned(self.observed, &caller, symptom) =>
-                {
-                    headline::of(self.observed.state, symptom, symptom, false)
-                }
-                None => continue,
-            };
-            let mut incident =
-                Incident::new(TrafficProblem { since: Some(symptom.since), ..problem });
-            incident.is_observed = true;
-            by_caller.entry(caller).or_insert(incident);
-        }
-        by_caller.into_values().collect()
-    }
-
-    /// Returns a host of `caller`, if the agents of all are gone and the last went at a time that `is_near`.
-    fn lost_host(
-        &self, caller: &ServiceName, is_near: impl Fn(UnixMillis) -> bool,
-    ) -> Option<&'a NodeName> {
-        let Observed { state, agents, conditions, .. } = self.observed;
-        let hosts = BTreeSet::from_iter(state.instances(caller).map(|instance| &instance.node));
-        let own = agents.iter().filter(|agent| hosts.contains(&agent.node));
-        let last = own.clone().max_by_key(|agent| agent.seen)?;
-        let is_planned = state.nodes.get(&last.node)?.drained.is_some()
-            || state.groups().group_of(&last.node).is_some();
-        let is_alive = |agent: &AgentStatus| {
-            agent.connected
-                || conditions
-                    .iter()
-                    .any(|it| it.node == agent.node && it.condition.kind == STILL_SERVING)
-        };
-        // If no agent is connected, the servers are more likely to be cut off than the callers.
-        let is_lost = !own.clone().any(is_alive) && agents.iter().any(|agent| agent.connected);
-        (is_lost && !is_planned && is_near(last.seen)).then_some(&last.node)
-    }
 }
 
-/// Returns whether most of a caller's calls fail. Flows alone know which denials count, and exchanges
-/// alone see into a connection.
+/// Keeps the first incident of each cause, and adds to it what the others affect.
+fn merge_by_subject(incidents: Vec<Incident>) -> Vec<Incident> {
+    let (mut merged, mut indexes) = (Vec::<Incident>::new(), BTreeMap::new());
+    for incident in incidents {
+        let at = *indexes.entry(IncidentKey::of(&incident)).or_insert(merged.len());
+        match merged.get_mut(at) {
+            Some(Incident { affected, .. }) => {
+                let is_new = |new: &Affected| affected.iter().all(|it| it.name != new.name);
+                let more = Vec::from_iter(incident.affected.into_iter().filter(is_new));
+                affected.extend(more);
+            }
+            None => merged.push(incident),
+        }
+    }
+    merged
+}
+
+/// Returns whether most of a caller's calls fail. Flows alone know which denials count, and
+/// exchanges alone see into a connection.
 fn is_outage(symptom: &Symptom) -> bool {
     let Change::Outcomes { outcome, code, .. } = symptom.change else { return false };
     let is_total = symptom.instance.is_none() && !symptom.is_of_route;
     symptom.is_of_flows
         || is_total && symptom.mostly_fails() && (symptom.is_tcp || outcome.is_failure(code))
+        || is_total && symptom.mostly_fails() && symptom.is_refusal()
 }
 
-fn is_of(problem: &TrafficProblem, kinds: &[ProblemKind]) -> bool {
+pub(super) fn is_of_host(problem: &TrafficProblem, node: &NodeName) -> bool {
+    problem.service.is_none() && problem.node.as_ref() == Some(node)
+}
+
+pub(super) fn is_of(problem: &TrafficProblem, kinds: &[ProblemKind]) -> bool {
     kinds.iter().any(|kind| kind.as_str() == problem.kind)
 }
 

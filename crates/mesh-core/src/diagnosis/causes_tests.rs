@@ -9,18 +9,17 @@ const SERVICES: [&str; 9] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8
 
 fn incidents(symptoms: Vec<Symptom>, is_visible: impl Fn([&String; 2]) -> bool) -> Vec<Incident> {
     let mut world = World::new();
-    world.node("host", &SERVICES, 1);
-    let specs = SERVICES.map(|service| crate::testing::spec(service, service, &[]));
-    world.apply_ok(
-        &crate::testing::agent("host"),
-        crate::testing::sync("host", specs.to_vec(), &[]),
-    );
+    for (key, service) in (1..).zip(SERVICES) {
+        let host = format!("host-{service}");
+        world.node(&host, &[service], key);
+        world.host(&host, service, service, &[]);
+    }
     let observed = Observed {
         state: &world.state.into(),
         agents: &[],
         conditions: &[],
         traffic: &RecentTraffic::default(),
-        symptoms: &Symptoms { all: symptoms, callers: BTreeSet::new() },
+        symptoms: &Symptoms { all: symptoms, ..Symptoms::default() },
         events: &[],
         now: START.plus(60_000),
     };
@@ -122,7 +121,7 @@ fn impatient_caller_and_backlogged_store_are_named() {
         (Change::Impatient { share: 0.9, us: 200_000 }, "service s1 gives up 90% of its"),
         (
             Change::Outcomes { outcome: backlog, code: 0, share: 0.9, usual: None },
-            "s2 on host is slow",
+            "s2 on host-s2 is slow",
         ),
     ];
     for (change, text) in cases {

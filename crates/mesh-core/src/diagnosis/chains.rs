@@ -1,25 +1,35 @@
 //! Follows symptoms along the calls between services, to the services where they begin.
 //!
-//! A service is *affected*, and no cause, if something that it calls got worse no later than it did, by
-//! enough to explain it. In doubt it is affected: a fault of its own shows once the other is fixed.
+//! A service is *affected*, and no cause, if something that it calls got worse no later than it
+//! did, by enough to explain it. In doubt it is affected: a fault of its own shows once the other
+//! is fixed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::evidence::{AttemptOutcome, Change, Symptom};
+use crate::evidence::{AttemptOutcome, Call, Change, Symptom};
 
 /// What a symptom must affect of the exchanges, or of the time, that it is to explain.
 const EXPLAINED_PART: f64 = 0.25;
+/// A symptom that affects this much explains a trouble that began earlier too.
+const WHOLE_PART: f64 = 0.6;
 /// A callee's symptom can be seen this much later than its caller's.
 const LAG_MS: u64 = 25_000;
 /// Waits that have done no harm for this long explain none.
 const HARMLESS_MS: u64 = 60_000;
 /// A callee this slow, in microseconds, can make its caller fail.
 const HARMFUL_US: u64 = 200_000;
+/// A surge can overload a service if it adds this multiple of its whole usual load, and this many
+/// exchanges per second.
+const FLOOD_PART: f64 = 1.5;
+const FLOOD_RATE_MIN: f64 = 2.0;
 
 /// The symptoms of a mesh, by the services that they are about and by their callers.
+#[derive(Default)]
 pub(super) struct SymptomGraph<'a> {
     inbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
     outbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
+    /// The usual exchanges per second of all callers of each service.
+    usual_rates: BTreeMap<&'a str, f64>,
 }
 
 /// The way from the symptoms of one service to their causes.
@@ -53,8 +63,11 @@ struct Trouble {
 }
 
 impl<'a> SymptomGraph<'a> {
-    pub(super) fn new(symptoms: &'a [Symptom]) -> Self {
-        let mut graph = Self { inbound: BTreeMap::new(), outbound: BTreeMap::new() };
+    pub(super) fn new(symptoms: &'a [Symptom], calls: &'a [Call]) -> Self {
+        let mut graph = Self::default();
+        for call in calls {
+            *graph.usual_rates.entry(call.dst.as_str()).or_default() += call.usual_rate;
+        }
         for symptom in symptoms {
             graph.inbound.entry(symptom.dst.as_str()).or_default().push(symptom);
             graph.outbound.entry(&symptom.src).or_default().push(symptom);
@@ -87,7 +100,8 @@ impl<'a> SymptomGraph<'a> {
                 next.extend(reasons);
             }
         }
-        // In a cycle, each blames another. Where it began first and is worst, it is least likely passed on.
+        // In a cycle, each blames another. Where it began first and is worst, it is least likely
+        // passed on.
         if chain.roots.is_empty() {
             let members = chain.links.iter().copied().skip(usize::from(chain.links.len() > 1));
             let order = |a: &&Symptom, b: &&Symptom| {
@@ -128,9 +142,11 @@ impl<'a> SymptomGraph<'a> {
                 ..trouble
             });
         }
+        let usual_rate = self.usual_rates.get(service).copied().unwrap_or(f64::MAX);
         let is_flood = |surge: &&Symptom| {
+            let added = surge.rate - surge.usual_rate;
             matches!(surge.change, Change::Surge { .. })
-                && surge.is_firm
+                && (surge.is_firm || added >= (FLOOD_PART * usual_rate).max(FLOOD_RATE_MIN))
                 && surge.since.0 <= trouble.since_ms + 5_000
                 // Calls that fail are repeated, so their rate follows from the fault.
                 && !self.of(service).any(|other| {
@@ -141,7 +157,8 @@ impl<'a> SymptomGraph<'a> {
         if reasons.is_empty() { self.of(service).filter(is_flood).collect() } else { reasons }
     }
 
-    /// Sums up what the callers of the service of `symptom` suffer. Errors matter more than slowness.
+    /// Sums up what the callers of the service of `symptom` suffer. Errors matter more than
+    /// slowness.
     fn trouble(&self, symptom: &'a Symptom) -> Trouble {
         let all = self.of(symptom.dst.as_str());
         let all = all.filter(|other| may_be_passed_on(other) && other.is_firm >= symptom.is_firm);
@@ -163,7 +180,8 @@ impl<'a> SymptomGraph<'a> {
         }
     }
 
-    /// Returns whether `call`, which a service makes, is bad enough to cause that service's `trouble`.
+    /// Returns whether `call`, which a service makes, is bad enough to cause that service's
+    /// `trouble`.
     fn explains(&self, call: &Symptom, trouble: &Trouble) -> bool {
         let on_edge = self.from(&call.src).filter(|other| other.dst == call.dst && other.is_harm());
         let mut starts = on_edge.map(|other| other.since.0).chain([call.since.0]);
@@ -171,7 +189,9 @@ impl<'a> SymptomGraph<'a> {
         let is_old_habit = !call.is_firm
             && call.outcome().is_none()
             && call.since.0 + HARMLESS_MS < trouble.since_ms;
-        if is_later && !call.mostly_fails() || is_old_habit {
+        // A fault that pauses begins anew for the callee, but not for callers with less traffic.
+        let is_whole = call.mostly_fails() || call.rate >= WHOLE_PART * trouble.rate;
+        if is_later && !is_whole || is_old_habit {
             return false;
         }
         let enough = trouble.rate * EXPLAINED_PART;

@@ -1,23 +1,22 @@
-//! What else is known about a cause: its hosts' conditions, its load, and the last change before it.
+//! What else is known about a cause: where it runs, what its hosts report, and its load.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::causes::Observed;
 use super::chains::SymptomGraph;
-use super::{DISK_FULL, headline};
-use crate::api::{Event, Severity, TrafficProblem};
+use super::changes::Changes;
+use super::{DISK_FULL, STILL_SERVING, headline};
+use crate::api::{Severity, TrafficProblem};
 use crate::catalog::{Health, Liveness};
-use crate::evidence::{AttemptOutcome, Change, Symptom};
+use crate::evidence::{AttemptOutcome, Change, Fact, FactKind, Symptom};
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 
-/// How long before an incident a change is mentioned, and before silence counts as its reason.
-const CHANGE_MS: u64 = 3_600_000;
+/// A change this long before a silence counts as its reason.
 const PLANNED_MS: u64 = 120_000;
-/// How much earlier than its start the time of a symptom can be.
-const IMPRECISION_MS: u64 = 5_000;
-const CHANGE_CHARS_MAX: usize = 160;
+/// How much later than its last report something can still be heard from an agent that has gone.
+const HEARD_MS: u64 = 6_000;
 const CONDITIONS_MAX: usize = 4;
 
 /// Returns the hosts that serve `service`.
@@ -58,6 +57,24 @@ pub(super) fn of(
     let conditions = conditions.take(CONDITIONS_MAX);
     let mut lines =
         Vec::from_iter(conditions.map(|it| format!("{}: {}", it.node, it.condition.message)));
+    let all = observed.symptoms.facts.iter();
+    let strains =
+        all.filter(|it| it.is_strain() && it.kind.peer().is_none() && hosts.contains(&it.node));
+    // A unit that is killed at its own limit says nothing about the host, and all wait on a busy
+    // host.
+    let is_implied = |fact: &Fact| {
+        let mut same = strains.clone().filter(|it| it.node == fact.node && it.kind == fact.kind);
+        let is_of_unit = fact.service.is_some();
+        is_of_unit != (fact.kind == FactKind::Killed)
+            && same.any(|it| it.service.is_some() != is_of_unit)
+    };
+    let own = strains.clone().filter(|it| it.service.as_ref().is_none_or(|own| own == service));
+    let own = own.filter(|it| !(it.is_of_cpu() && root.is_error_response()));
+    // The gravest fact of each host and unit says enough.
+    let mut told = BTreeSet::new();
+    let facts = own.filter(|it| !is_implied(it) && told.insert((&it.node, it.service.is_some())));
+    let facts = facts.map(|fact| fact.describe(observed.now));
+    lines.extend(facts.filter(|text| !problem.message.contains(text)).take(CONDITIONS_MAX));
     let is_surge = |it: &&Symptom| matches!(it.change, Change::Surge { .. }) && root.is_harm();
     let surge =
         graph.of(root.dst.as_str()).filter(is_surge).max_by(|a, b| a.rate.total_cmp(&b.rate));
@@ -75,62 +92,52 @@ pub(super) fn of(
     );
     lines
         .extend((!silent.is_empty()).then(|| format!("{} has stopped calling {silent}", root.dst)));
-    let since = problem.since.unwrap_or(root.since);
-    let change = last_change(observed, service, &hosts, since, CHANGE_MS);
-    lines.extend(change.map(|Event { at, subject, text, .. }| {
-        let gap = match since.since(*at) / 1000 {
-            ..5 => "just".to_owned(),
-            seconds @ 5..120 => format!("about {seconds} s"),
-            seconds => format!("{} min", seconds / 60),
-        };
-        let more = if text.chars().count() > CHANGE_CHARS_MAX { "..." } else { "" };
-        format!("began {gap} after this change to {subject}: {text:.CHANGE_CHARS_MAX$}{more}")
-    }));
     lines
 }
 
-/// Returns whether `caller` could still make the calls that have fallen `silent`, and no change explains it.
-pub(super) fn is_unplanned(observed: Observed<'_>, caller: &ServiceName, silent: &Symptom) -> bool {
+/// Returns the hosts whose agents are gone, each with the time at which it was last heard from.
+pub(super) fn lost_hosts(observed: Observed<'_>) -> BTreeMap<&NodeName, UnixMillis> {
+    let Observed { agents, conditions, symptoms, .. } = observed;
+    let silent = symptoms.facts.iter().filter(|fact| fact.kind == FactKind::Silent);
+    let disconnected = agents.iter().filter(|agent| !agent.connected);
+    let mut lost = BTreeMap::from_iter(disconnected.map(|agent| (&agent.node, agent.seen)));
+    // The stream of a host without power stays open for a while.
+    let is_unheard = |fact: &&Fact| {
+        agents
+            .iter()
+            .all(|agent| agent.node != fact.node || agent.seen.since(fact.since) < HEARD_MS)
+    };
+    lost.extend(silent.filter(is_unheard).map(|fact| (&fact.node, fact.since)));
+    for serving in conditions.iter().filter(|it| it.condition.kind == STILL_SERVING) {
+        lost.remove(&serving.node);
+    }
+    // If no agent is connected, the servers are more likely to be cut off than the hosts.
+    if agents.iter().all(|agent| !agent.connected || lost.contains_key(&agent.node)) {
+        lost.clear();
+    }
+    lost
+}
+
+/// Returns whether `caller` could still make the calls that have fallen `silent`, and no change
+/// explains it.
+pub(super) fn is_unplanned(
+    observed: Observed<'_>, changes: &Changes, caller: &ServiceName, silent: &Symptom,
+) -> bool {
     let state = observed.state;
     let hosts = BTreeSet::from_iter(state.instances(caller).map(|instance| &instance.node));
     // The agents of older releases, and those that have no connection, report nothing.
     let can_tell = observed.agents.iter().any(|it| it.connected && hosts.contains(&it.node));
     let is_drained =
         hosts.iter().all(|node| state.nodes.get(*node).is_some_and(|it| it.drained.is_some()));
+    let (from, to) = (silent.since.0.saturating_sub(PLANNED_MS), silent.since.plus(HEARD_MS));
     let is_changed =
-        |service| last_change(observed, service, &hosts, silent.since, PLANNED_MS).is_some();
+        |service: &ServiceName| changes.has_changed(service.as_str(), UnixMillis(from), to);
+    // The visitors of a site may sleep.
+    let may_be_night = silent.is_first_day && state.sites().any(|site| site.gateway == *caller);
     can_tell
         && !is_drained
+        && !may_be_night
         && state.has_service(&silent.dst)
         && !is_changed(caller)
         && !is_changed(&silent.dst)
-}
-
-/// Returns the last event up to `within_ms` before `since` that changed `service` or one of its `hosts`.
-fn last_change<'a>(
-    Observed { state, events, .. }: Observed<'a>, service: &ServiceName,
-    hosts: &BTreeSet<&NodeName>, since: UnixMillis, within_ms: u64,
-) -> Option<&'a Event> {
-    let mentions = |text: &str| {
-        let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
-        words.any(|word| word == service.as_str())
-    };
-    let is_of_host = |event: &Event| hosts.iter().any(|host| host.as_str() == event.subject);
-    let is_related = |event: &&Event| match event.what.as_str() {
-        // A file that has been removed may have been about anything.
-        "apply_policy" | "take_back_policy" => event.subject.split(',').any(|name| {
-            state.policy.files.get(name).is_none_or(|active| mentions(&active.file.text))
-        }),
-        "sync_instances" => is_of_host(event) && mentions(&event.text),
-        "instance_passing" => mentions(&event.text),
-        "node_alive" | "drain_node" | "set_node_address" | "set_node_policy" => is_of_host(event),
-        "promote_rollout" | "abort_rollout" | "retry_rollout" | "scale_override" => {
-            mentions(&event.subject)
-        }
-        "set_secret" | "delete_secret" => event.subject.split('/').next() == Some(service.as_str()),
-        "set_access" | "restore" | "step_ca" => true,
-        _ => false,
-    };
-    let before = events.iter().rev().filter(|event| event.at <= since.plus(IMPRECISION_MS));
-    before.filter(|event| since.since(event.at) <= within_ms).find(is_related)
 }

@@ -1,5 +1,7 @@
 //! Says in one sentence what a cause does, and chooses the next step.
 
+use std::collections::BTreeSet;
+
 use super::context::hosts_of;
 use super::requests::UNKNOWN;
 use super::{ProblemKind, list};
@@ -9,14 +11,16 @@ use crate::name::{NodeName, ServiceName};
 use crate::remedy::{self, Remedy};
 use crate::state::MeshState;
 
+/// The effect on a service that has no instance left.
+pub(super) const NO_ENDPOINT: &str = "no usable endpoint";
+
 /// Describes `symptom`. `edge` is one of the same kind that has a caller and a route.
 pub(super) fn of(
     state: &MeshState, symptom: &Symptom, edge: &Symptom, is_outage: bool,
 ) -> TrafficProblem {
     let Symptom { src, dst, instance, .. } = symptom;
     let hosts = instance.as_ref().map_or_else(|| hosts_of(state, dst), |(node, _)| [node].into());
-    let on_hosts =
-        if hosts.is_empty() { String::new() } else { format!(" on {}", list(&hosts, ", ")) };
+    let on_hosts = on_hosts(&hosts);
     let subject = match instance {
         Some((_, id)) => format!("instance {id} of service {dst}{on_hosts}"),
         None => format!("service {dst}{on_hosts}"),
@@ -73,6 +77,11 @@ pub(super) fn of(
     TrafficProblem { service, node, ..problem }
 }
 
+/// Returns where a service runs, to follow its name.
+pub(super) fn on_hosts(hosts: &BTreeSet<&NodeName>) -> String {
+    if hosts.is_empty() { String::new() } else { format!(" on {}", list(hosts, ", ")) }
+}
+
 /// Describes a surge.
 pub(super) fn load(Symptom { src, dst, change, rate, .. }: &Symptom) -> String {
     let factor = if let Change::Surge { factor } = change { *factor } else { 1.0 };
@@ -82,8 +91,7 @@ pub(super) fn load(Symptom { src, dst, change, rate, .. }: &Symptom) -> String {
 }
 
 /// Names a cause whose traffic the reader may not see.
-pub(super) fn of_other_team(symptom: &Symptom, is_outage: bool) -> TrafficProblem {
-    let name = if symptom.is_harm() { symptom.dst.as_str() } else { &symptom.src };
+pub(super) fn of_other_team(name: &str, symptom: &Symptom, is_outage: bool) -> TrafficProblem {
     let message = format!("service {name}, which belongs to another team, affects yours");
     let problem = kind_of(symptom, is_outage).problem(message, remedy::ask_team(name));
     TrafficProblem { service: name.parse().ok(), ..problem }
@@ -97,17 +105,15 @@ pub(super) fn of_lost_caller(
         "{node}: its agent is gone, so service {caller} cannot call {} (usually {:.1} calls per second)",
         symptom.dst, symptom.usual_rate
     );
-    let problem = ProblemKind::HostOutage.problem(message, remedy::start_agent(node));
-    TrafficProblem { service: Some(caller.clone()), node: Some(node.clone()), ..problem }
+    let problem = ProblemKind::HostOutage.problem(message, remedy::start_host(node));
+    TrafficProblem { node: Some(node.clone()), ..problem }
 }
 
 /// Says in a few words what the callers of an affected service see.
 pub(super) fn effect(symptom: &Symptom) -> String {
     match symptom.change {
         _ if symptom.instance.is_some() => String::new(),
-        Change::Outcomes { outcome: AttemptOutcome::NoEndpoint, .. } => {
-            "no usable endpoint".to_owned()
-        }
+        Change::Outcomes { outcome: AttemptOutcome::NoEndpoint, .. } => NO_ENDPOINT.to_owned(),
         Change::Outcomes { outcome: AttemptOutcome::Backlogged, .. } => "slow".to_owned(),
         Change::Outcomes { .. } if symptom.is_of_route => "errors on one route".to_owned(),
         Change::Outcomes { share, .. } => format!("{} errors", format_share(share)),
@@ -117,7 +123,7 @@ pub(super) fn effect(symptom: &Symptom) -> String {
     }
 }
 
-fn kind_of(symptom: &Symptom, is_outage: bool) -> ProblemKind {
+pub(super) fn kind_of(symptom: &Symptom, is_outage: bool) -> ProblemKind {
     match symptom.change {
         _ if is_outage => ProblemKind::FailingRequests,
         Change::Outcomes { outcome: AttemptOutcome::Backlogged, .. } => ProblemKind::SlowResponses,
@@ -145,7 +151,7 @@ fn next_step(state: &MeshState, symptom: &Symptom, edge: &Symptom, on_hosts: &st
         None if has_delay => remedy::remove_fault(service),
         Some(Denied) => remedy::see_rejections(service),
         Some(NoEndpoint) => remedy::see_service(service),
-        Some(ConnectFailed | Unreachable) => remedy::check_port(service, tap("")),
+        Some(ConnectFailed | Unreachable) => super::requests::fix_connect(state, service, tap("")),
         Some(CircuitOpen) => remedy::see_error(tap("")),
         _ if symptom.is_tcp => remedy::check_server(service, on_hosts),
         None | Some(Abandoned) => remedy::see_slow(service),
@@ -154,7 +160,8 @@ fn next_step(state: &MeshState, symptom: &Symptom, edge: &Symptom, on_hosts: &st
     }
 }
 
-/// A request that failed. Agents supply its texts, so it keeps only what is safe to paste into a shell.
+/// A request that failed. Agents supply its texts, so it keeps only what is safe to paste into a
+/// shell.
 pub(super) struct Request<'a> {
     pub(super) caller: Option<&'a str>,
     line: Option<(&'a str, &'a str)>,

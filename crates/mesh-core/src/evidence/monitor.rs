@@ -1,15 +1,18 @@
 //! Follows every edge, route and instance of a mesh. State kind: *ephemeral*.
 //!
-//! An edge and each of its routes are compared with their own past. So is an instance, whose symptom
-//! counts only if it is also worse than its siblings.
+//! An edge and each of its routes are compared with their own past. So is an instance, whose
+//! symptom counts only if it is also worse than its siblings.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::baselines::{Baselines, EdgeBaseline, InstanceBaseline};
+use super::cells::Cells;
 use super::compare::evidence;
+use super::facts::Hosts;
 use super::pace::Pace;
 use super::track::{Context, Kind, Onset, Past, SLOT_MS, Track};
-use super::{Change, ExchangeReport, InstanceSample, RouteSample, Sample, Symptom, Symptoms};
+use super::{Call, Change, ExchangeReport, InstanceSample, RouteSample, Sample, Symptom, Symptoms};
 use crate::flow::OTHER;
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
@@ -25,6 +28,15 @@ const SYMPTOMS_MAX: usize = 4_000;
 /// The evidence that an instance is worse than its siblings.
 const SIBLING_EVIDENCE: f64 = 4.0;
 
+/// An edge is listed this long after its last exchange, because a caller that fails may stop
+/// calling.
+const CALL_MS: u64 = 86_400_000;
+const CALLS_MAX: usize = 10_000;
+/// Sizes are compared once there are this many exchanges.
+const SIZED_COUNT_MIN: u64 = 10;
+/// After the servers have not run for this long, only the rates of edges are still usual.
+const STALE_MS: u64 = 86_400_000;
+
 const HALF_HOUR_MS: u64 = 1_800_000;
 
 /// Exchanges by service, node and instance.
@@ -37,6 +49,8 @@ pub struct Monitor {
     instances: BTreeMap<ServiceName, BTreeMap<(NodeName, InstanceId), Track>>,
     /// All that each instance has done in this half hour and the one before, incidents included.
     served: [InstanceSamples; 2],
+    cells: Cells,
+    hosts: Hosts,
     route_count: usize,
     instance_count: usize,
     stepped_at: UnixMillis,
@@ -48,9 +62,63 @@ struct Edge {
     routes: BTreeMap<String, Track>,
     pace: Pace,
     is_tcp: bool,
+    /// The sizes of a request and of a reply before the caller had any symptom.
+    usual_sizes: Option<Sizes>,
+}
+
+/// The mean bytes of an exchange.
+#[derive(Clone, Copy, Debug)]
+struct Sizes {
+    request: f64,
+    reply: f64,
+}
+
+impl Sizes {
+    fn of(sample: &Sample) -> Option<Self> {
+        let mean = |bytes: u64| 1.0 + bytes as f64 / sample.count as f64;
+        let is_known = sample.count >= SIZED_COUNT_MIN;
+        is_known.then(|| Self { request: mean(sample.sent), reply: mean(sample.received) })
+    }
 }
 
 impl Monitor {
+    /// Creates a monitor that starts from what another has learned.
+    pub fn resume(baselines: Baselines, now: UnixMillis) -> Self {
+        let mut monitor = Self { stepped_at: now, ..Self::default() };
+        let is_stale = now.since(baselines.at) > STALE_MS;
+        let track = |past| Track::resume(if is_stale { Past::default() } else { past }, now);
+        for EdgeBaseline { src, dst, is_tcp, mut pace, total, routes } in baselines.edges {
+            pace.resume(baselines.at, now);
+            let routes = routes.into_iter().map(|(route, past)| (route, track(past))).collect();
+            let edge = Edge { total: track(total), routes, pace, is_tcp, usual_sizes: None };
+            monitor.edges.insert((src, dst), edge);
+        }
+        for InstanceBaseline { service, node, instance, past } in baselines.instances {
+            monitor.instances.entry(service).or_default().insert((node, instance), track(past));
+        }
+        monitor
+    }
+
+    /// Returns what is usual.
+    pub fn baselines(&self) -> Baselines {
+        let past = |track: &Track| track.past().cloned().unwrap_or_default();
+        let edges = self.edges.iter().map(|((src, dst), edge)| EdgeBaseline {
+            src: src.clone(),
+            dst: dst.clone(),
+            is_tcp: edge.is_tcp,
+            pace: edge.pace.clone(),
+            total: past(&edge.total),
+            routes: edge.routes.iter().map(|(route, track)| (route.clone(), past(track))).collect(),
+        });
+        let instances = self.instances.iter().flat_map(|(service, siblings)| {
+            siblings.iter().map(move |(key, track)| {
+                let (node, instance) = key.clone();
+                InstanceBaseline { service: service.clone(), node, instance, past: past(track) }
+            })
+        });
+        Baselines { at: self.stepped_at, edges: edges.collect(), instances: instances.collect() }
+    }
+
     /// Adds a `report` that has arrived at `now`.
     pub fn add(&mut self, report: &ExchangeReport, now: UnixMillis) {
         for RouteSample { src, dst, route, sample } in &report.routes {
@@ -66,10 +134,14 @@ impl Monitor {
             let has_room = self.route_count < TRACKS_MAX && edge.routes.len() < ROUTES_PER_EDGE_MAX;
             if let Some(track) = edge.routes.get_mut(route) {
                 track.add(sample, now);
-            } else if has_room && !edge.is_tcp && route != OTHER {
+            } else if has_room && !edge.is_tcp && route != OTHER && sample.served() > 0 {
                 edge.routes.entry(route.clone()).or_default().add(sample, now);
                 self.route_count += 1;
             }
+        }
+        if let Some(node) = &report.node {
+            report.instances.iter().for_each(|row| self.cells.add(node, row, now));
+            report.readings.iter().for_each(|readings| self.hosts.add(node, readings, now));
         }
         for InstanceSample { dst, node, instance, sample } in &report.instances {
             let siblings = self.instances.entry(dst.clone()).or_default();
@@ -93,7 +165,7 @@ impl Monitor {
         }
         let is_needed = |track: &Track| now.since(track.active_at) <= IDLE_MS;
         self.edges.retain(|_, edge| !edge.pace.is_forgotten(now));
-        for Edge { total, routes, pace, is_tcp } in self.edges.values_mut() {
+        for Edge { total, routes, pace, is_tcp, .. } in self.edges.values_mut() {
             if now.since(before) > 2 * SLOT_MS {
                 pace.excuse(before, now);
             }
@@ -114,6 +186,63 @@ impl Monitor {
         });
         self.route_count = self.edges.values().map(|edge| edge.routes.len()).sum();
         self.instance_count = self.instances.values().map(BTreeMap::len).sum();
+        if now.since(before) > 2 * SLOT_MS {
+            self.hosts.excuse(before, now);
+        }
+        if now.0 / SLOT_MS != before.0 / SLOT_MS {
+            let troubled = BTreeSet::from_iter(self.onsets().keys().map(ToString::to_string));
+            self.cells.expire(|service| troubled.contains(service.as_str()), now);
+            self.hosts.expire(now);
+            for (_, edge) in self.edges.iter_mut().filter(|((src, _), _)| !troubled.contains(src)) {
+                edge.usual_sizes = edge.total.past().and_then(|past| Sizes::of(&past.sample));
+            }
+        }
+    }
+
+    /// Returns for each service the clearest differences, one of each kind.
+    fn onsets(&self) -> BTreeMap<&ServiceName, Vec<&Onset>> {
+        let of_edges = self.edges.iter().flat_map(|((_, dst), edge)| {
+            edge.routes.values().chain([&edge.total]).map(move |track| (dst, track))
+        });
+        let of_instances = self.instances.iter();
+        let of_instances =
+            of_instances.flat_map(|(dst, all)| all.values().map(move |it| (dst, it)));
+        let mut found = BTreeMap::<_, Vec<&Onset>>::new();
+        for (dst, track) in of_edges.chain(of_instances).filter(|(_, it)| !it.onsets.is_empty()) {
+            found.entry(dst).or_default().extend(&track.onsets);
+        }
+        let clarity = |onset: &Onset| (onset.is_firm, onset.kind != Kind::SlightlySlow);
+        for onsets in found.values_mut() {
+            let best = onsets.iter().map(|onset| clarity(onset)).max();
+            onsets.sort_by(|a, b| b.rate.total_cmp(&a.rate));
+            let mut kinds = Vec::new();
+            onsets.retain(|onset| {
+                let is_kept = Some(clarity(onset)) == best && !kinds.contains(&onset.kind);
+                kinds.extend(is_kept.then_some(onset.kind));
+                is_kept
+            });
+        }
+        found
+    }
+
+    /// Returns the edges to the `troubled` services, and to those that they call.
+    fn calls(&self, troubled: &BTreeSet<&str>) -> Vec<Call> {
+        let edges = self.edges.iter();
+        let active = edges.filter(|(_, it)| self.stepped_at.since(it.total.active_at) <= CALL_MS);
+        let keys = active.clone().map(|(key, _)| key);
+        let callees = keys.filter(|(src, _)| troubled.contains(src.as_str())).map(|(_, dst)| dst);
+        let callees = BTreeSet::from_iter(callees);
+        let near =
+            active.filter(|((_, dst), _)| callees.contains(dst) || troubled.contains(dst.as_str()));
+        let calls = near.take(CALLS_MAX).map(|((src, dst), edge)| Call {
+            src: src.clone(),
+            dst: dst.clone(),
+            is_tcp: edge.is_tcp,
+            usual_rate: edge.pace.usual_rate(),
+            active_at: edge.total.active_at,
+            has_new_replies: edge.has_new_replies(),
+        });
+        calls.collect()
     }
 
     /// Returns the exchanges of each instance in the last 30 to 60 minutes.
@@ -147,11 +276,25 @@ impl Monitor {
         }
         found.all.sort_by_key(|one| (!one.is_firm, !one.is_harm(), Reverse(one.since)));
         found.all.truncate(SYMPTOMS_MAX);
+        let onsets = self.onsets();
+        if onsets.values().flatten().any(|onset| onset.kind != Kind::SlightlySlow) {
+            found.calls = self.calls(&onsets.keys().map(|service| service.as_str()).collect());
+            found.places = self.cells.places(&onsets);
+        }
+        found.facts = self.hosts.facts(now);
         found
     }
 }
 
 impl Edge {
+    fn has_new_replies(&self) -> bool {
+        let recent = Sizes::of(&self.total.sum_since(UnixMillis(0)));
+        let ratio = |a: f64, b: f64| a.max(b) / a.min(b);
+        recent.zip(self.usual_sizes).is_some_and(|(recent, usual)| {
+            ratio(recent.reply, usual.reply) >= 2.0 && ratio(recent.request, usual.request) <= 1.25
+        })
+    }
+
     /// Returns whether it is a regular TCP caller that does not wait.
     fn is_unhindered(&self, now: UnixMillis) -> bool {
         self.is_tcp
@@ -207,6 +350,7 @@ impl Edge {
             is_firm,
             rate: self.pace.rate(),
             usual_rate: self.pace.usual_rate(),
+            is_first_day: self.pace.is_first_day(),
             ..Symptom::new(src, dst, change, since)
         }));
         found

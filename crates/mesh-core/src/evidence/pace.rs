@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use serde::{Deserialize, Serialize};
+
 use super::track::SLOT_MS;
 use super::{Change, Sample};
 use crate::time::UnixMillis;
@@ -10,10 +12,12 @@ use crate::time::UnixMillis;
 const SLOTS: usize = 3;
 /// The usual rate follows a change within about this many slots.
 const MEAN_SLOTS: u64 = 360;
-/// A surge is this multiple of the usual rate. It is firm at the same multiple of the highest rate that
-/// is remembered, if it adds `SURGE_RATE_MIN` per second and lasts `SURGE_MS`.
+/// A surge is this multiple of the usual rate, and can explain harm.
 const SURGE_FACTOR: f64 = 3.0;
-const SURGE_RATE_MIN: f64 = 10.0;
+/// Without harm, it is reported only at this multiple of the highest rate that is remembered, if it
+/// adds `SURGE_RATE_MIN` per second and lasts `SURGE_MS`.
+const RECORD_FACTOR: f64 = 8.0;
+const SURGE_RATE_MIN: f64 = 20.0;
 const SURGE_MS: u64 = 40_000;
 /// After this long, the higher rate is the usual one.
 const SURGE_ACCEPT_MS: u64 = 900_000;
@@ -22,17 +26,23 @@ const PEAK_MS: u64 = 8 * 86_400_000;
 /// A pause is silence if it is this long, and this many exchanges are overdue.
 const SILENCE_MS: u64 = 20_000;
 const OVERDUE: f64 = 20.0;
-/// Silence is firm for `SILENCE_SHOWN_MS` after `STEADY_MS` of traffic, unless the edge has paused before
-/// within `PEAK_MS`, as jobs do.
+/// Silence is firm for `SILENCE_SHOWN_MS` after `STEADY_MS` of traffic, unless the edge has paused
+/// before within `PEAK_MS`, as jobs do.
 const STEADY_MS: u64 = 600_000;
 const SILENCE_SHOWN_MS: u64 = 3_600_000;
 /// The slots after which an edge has a usual rate.
 const KNOWN_SLOTS: u64 = 4;
+const DAY_MS: u64 = 86_400_000;
+/// The time that agents have to report again after a restart of the servers.
+const RECONNECT_MS: u64 = 60_000;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Pace {
     /// The exchanges of the newest complete slots, oldest first, and of the current one.
+    #[serde(skip)]
     counts: VecDeque<u64>,
+    #[serde(skip)]
     current: u64,
     /// The usual exchanges per second, and the slots that it is the mean of.
     mean: f64,
@@ -41,7 +51,9 @@ pub(super) struct Pace {
     peaks: [f64; 2],
     peak_period: u64,
     /// When the current surge began and its highest rate, and when it became a record.
+    #[serde(skip)]
     surge: Option<(UnixMillis, f64)>,
+    #[serde(skip)]
     record_since: Option<UnixMillis>,
     active_at: UnixMillis,
     steady_since: UnixMillis,
@@ -70,6 +82,16 @@ impl Pace {
         }
     }
 
+    /// Continues after a time in which the servers did not run.
+    pub(super) fn resume(&mut self, stopped_at: UnixMillis, now: UnixMillis) {
+        self.excuse(stopped_at, now.plus(RECONNECT_MS));
+    }
+
+    /// Returns whether its steady traffic is too young to have shown a night.
+    pub(super) fn is_first_day(&self) -> bool {
+        self.active_at.since(self.steady_since) < DAY_MS
+    }
+
     pub(super) fn end_slot(&mut self, now: UnixMillis) {
         self.counts.push_back(std::mem::take(&mut self.current));
         if self.counts.len() > SLOTS {
@@ -80,7 +102,7 @@ impl Pace {
         }
         let (rate, peak) = (self.rate(), self.peaks[0].max(self.peaks[1]));
         let is_high = self.slots >= KNOWN_SLOTS && rate >= (SURGE_FACTOR * self.mean).max(1.0);
-        let is_record = is_high && rate >= (SURGE_FACTOR * peak).max(peak + SURGE_RATE_MIN);
+        let is_record = is_high && rate >= (RECORD_FACTOR * peak).max(peak + SURGE_RATE_MIN);
         self.record_since = is_record.then(|| self.record_since.unwrap_or(now));
         let began = UnixMillis(now.0.saturating_sub(SLOT_MS));
         let (since, highest) = self.surge.take().unwrap_or((began, rate));

@@ -1,7 +1,7 @@
 //! What an agent reads of its own host: from cgroups, `/proc` and its links. Reports are untrusted.
 //!
-//! Every count and share covers the time since the agent's previous report. What the kernel does not
-//! offer is 0, so a reading can support a cause but never rules one out.
+//! Every count and share covers the time since the agent's previous report. What the kernel does
+//! not offer is 0, so a reading can support a cause but never rules one out.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! Counts of exchanges, and the report that carries them. Reports are untrusted, so all sums saturate.
+//! Counts of exchanges, and the report that carries them. Reports are untrusted, so all sums
+//! saturate.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +19,8 @@ pub struct Sample {
     pub count: u64,
     /// Those that did not simply succeed, by outcome.
     pub outcomes: Vec<OutcomeCount>,
-    /// The times of those that succeeded, timed out or were given up: to the last byte of a response,
-    /// to the first bytes of a stream or a download, or to the reply on a TCP connection.
+    /// The times of those that succeeded, timed out or were given up: to the last byte of a
+    /// response, to the first bytes of a stream or a download, or to the reply on a TCP connection.
     pub time: Latency,
     /// The sum of those times, in microseconds.
     pub time_us: u64,
@@ -87,12 +88,19 @@ impl Sample {
         counted.map(|one| one.count).fold(0, u64::saturating_add).min(self.count)
     }
 
+    /// Returns the exchanges that wait or got no 4xx response. A scanner's routes have none.
+    pub fn served(&self) -> u64 {
+        let refused = self.count_where(|outcome, _| outcome == AttemptOutcome::ClientError);
+        (self.count - refused).saturating_add(self.waiting)
+    }
+
     /// Returns whether nothing happened, and nothing is waiting.
     pub(crate) fn is_idle(&self) -> bool {
         [self.count, self.connections, self.sent, self.received, self.waiting] == [0; 5]
     }
 
-    /// Removes the attempts that reached no instance. If a request fails for that, it is counted apart.
+    /// Removes the attempts that reached no instance. If a request fails for that, it is counted
+    /// apart.
     pub fn remove_unreachable(&mut self) {
         let is_unreachable = |outcome| outcome == AttemptOutcome::Unreachable;
         self.count -= self.count_where(|outcome, _| is_unreachable(outcome));

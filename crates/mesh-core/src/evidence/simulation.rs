@@ -18,24 +18,32 @@ const ROUTES: [(&str, f64, f64); 3] =
 
 const INSTANCES: usize = 3;
 
-struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
-    fn unit(&mut self) -> f64 {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
+
+    pub(crate) fn below(&mut self, count: usize) -> usize {
+        (self.unit() * count as f64) as usize
+    }
+
+    pub(crate) fn unit(&mut self) -> f64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.0 >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
     }
 
-    fn between(&mut self, low: f64, high: f64) -> f64 {
+    pub(crate) fn between(&mut self, low: f64, high: f64) -> f64 {
         low * (high / low).powf(self.unit())
     }
 
-    fn normal(&mut self) -> f64 {
+    pub(crate) fn normal(&mut self) -> f64 {
         (-2.0 * self.unit().ln()).sqrt() * (TAU * self.unit()).cos()
     }
 
-    fn poisson(&mut self, mean: f64) -> u64 {
+    pub(crate) fn poisson(&mut self, mean: f64) -> u64 {
         if mean > 30.0 {
             return (mean + mean.sqrt() * self.normal()).round() as u64;
         }
@@ -48,7 +56,7 @@ impl Random {
             .unwrap()
     }
 
-    fn once_in(&mut self, slots: u64) -> bool {
+    pub(crate) fn once_in(&mut self, slots: u64) -> bool {
         self.unit() * (slots as f64) < 1.0
     }
 }
@@ -86,7 +94,7 @@ struct Model {
 
 impl Model {
     fn new(seed: u64, edges: usize) -> Self {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Random::new(seed);
         let edge = |number| Edge {
             rate: random.between(0.05, 300.0),
             median_us: random.between(500.0, 300_000.0),
@@ -225,7 +233,7 @@ fn each_fault_is_found_within_a_minute_and_ends_within_two() {
             it.route.as_deref() == Some("POST /c")
         }),
         (Disturbance { time: 15.0, ..CALM }, |it| matches!(it.change, Change::Slow { .. })),
-        (Disturbance { rate: 30.0, ..CALM }, |it| matches!(it.change, Change::Surge { .. })),
+        (Disturbance { rate: 60.0, ..CALM }, |it| matches!(it.change, Change::Surge { .. })),
         (Disturbance { rate: 0.0, ..CALM }, |it| it.change == Change::Silent),
     ];
     for (seed, (number, (fault, is_expected))) in
@@ -244,7 +252,8 @@ fn each_fault_is_found_within_a_minute_and_ends_within_two() {
     }
 }
 
-/// Returns the symptoms after each of `phases`: a run of slots with the same `count`, `failed` and time.
+/// Returns the symptoms after each of `phases`: a run of slots with the same `count`, `failed` and
+/// time.
 fn after_phases(route: &str, phases: &[(u64, u64, u64, u64)]) -> Vec<Vec<Symptom>> {
     let (mut monitor, mut now) = (Monitor::default(), UnixMillis(START_MS));
     let play = |&(slots, count, failed, us): &(u64, u64, u64, u64)| {

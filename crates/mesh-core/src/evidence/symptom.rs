@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::AttemptOutcome;
+use super::{AttemptOutcome, Fact, Places};
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
 
@@ -14,6 +14,29 @@ pub struct Symptoms {
     pub(crate) all: Vec<Symptom>,
     /// The services that have called others lately.
     pub(crate) callers: BTreeSet<String>,
+    /// The edges to the services that have a symptom, and to all that those call.
+    #[serde(default)]
+    pub(crate) calls: Vec<Call>,
+    #[serde(default)]
+    pub(crate) places: Places,
+    /// Sorted by kind, the gravest first.
+    #[serde(default)]
+    pub(crate) facts: Vec<Fact>,
+}
+
+/// An edge, whether or not it has a symptom.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Call {
+    pub(crate) src: String,
+    pub(crate) dst: ServiceName,
+    pub(crate) is_tcp: bool,
+    /// The usual exchanges per second.
+    pub(crate) usual_rate: f64,
+    /// When it last had traffic.
+    pub(crate) active_at: UnixMillis,
+    /// Whether the replies have changed in size although the requests have not, as error messages
+    /// do.
+    pub(crate) has_new_replies: bool,
 }
 
 /// One difference.
@@ -39,6 +62,10 @@ pub(crate) struct Symptom {
     pub(crate) rate: f64,
     /// The usual exchanges per second, or 0 without a past.
     pub(crate) usual_rate: f64,
+    /// For silence, whether the edge is known for less than a day, so that this may be its first
+    /// night.
+    #[serde(default)]
+    pub(crate) is_first_day: bool,
 }
 
 /// What differs.
@@ -50,7 +77,8 @@ pub(crate) enum Change {
     Slow { share: f64, us: u64, usual_us: Option<u64> },
     /// Exchanges are `waiting`, and few end.
     Stuck { waiting: u64 },
-    /// The caller gives up the `share` of exchanges after `us` microseconds, which they usually take.
+    /// The caller gives up the `share` of exchanges after `us` microseconds, which they usually
+    /// take.
     Impatient { share: f64, us: u64 },
     /// The rate is `factor` times the usual one.
     Surge { factor: f64 },
@@ -74,6 +102,7 @@ impl Symptom {
             is_firm: false,
             rate: 0.0,
             usual_rate: 0.0,
+            is_first_day: false,
         }
     }
 
@@ -87,6 +116,20 @@ impl Symptom {
     /// Returns whether most of its exchanges end badly.
     pub(crate) fn mostly_fails(&self) -> bool {
         matches!(self.change, Change::Outcomes { share, .. } if share > 0.5)
+    }
+
+    /// Returns whether the application responds with errors, which no network can make it do.
+    pub(crate) fn is_error_response(&self) -> bool {
+        use AttemptOutcome::{ClientError, GrpcStatus, ServerError};
+        matches!(self.outcome(), Some(ClientError | GrpcStatus | ServerError))
+    }
+
+    /// Returns whether the application blames the requests: for their credentials or their form.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let Change::Outcomes { outcome, code, .. } = self.change else { return false };
+        self.is_error_response()
+            && !outcome.is_failure(code)
+            && (outcome, code) != AttemptOutcome::TOO_MANY_REQUESTS
     }
 
     /// Returns whether the callee does badly. The other changes are the caller's.

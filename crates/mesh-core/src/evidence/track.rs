@@ -1,9 +1,11 @@
 //! The recent exchanges of one edge, route or instance, and the past that they are compared with.
 //!
-//! Invariant: no slot enters the past while something notable differs, so an incident does not become
-//! its own baseline. A difference that outlasts `ACCEPT_FIRM_MS` is the new normal.
+//! Invariant: no slot enters the past while something notable differs, so an incident does not
+//! become its own baseline. A difference that outlasts `ACCEPT_FIRM_MS` is the new normal.
 
 use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
 
 use super::compare::{Bound, Measure, Tolerance, bounds, evidence, threshold};
 use super::{AttemptOutcome, Change, ExchangeReport, Sample};
@@ -29,7 +31,8 @@ const FIRM_EVIDENCE: f64 = 12.0;
 const RESTART_SLOTS: usize = 2;
 const LASTING_EVIDENCE: f64 = 3.0;
 const BAD_MIN: u64 = 5;
-/// A symptom has ended after this long without a bad slot, or once this many bad exchanges are overdue.
+/// A symptom has ended after this long without a bad slot, or once this many bad exchanges are
+/// overdue.
 const QUIET_MS: u64 = 30_000;
 const OVERDUE: f64 = 5.0;
 /// A symptom that has ended still explains others this long, because callers recover later.
@@ -92,7 +95,7 @@ struct Slot {
 }
 
 /// A sum of slots.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Past {
     pub(super) sample: Sample,
     slots: u64,
@@ -133,8 +136,8 @@ impl Past {
         self.slots += other.slots;
     }
 
-    /// Returns whether callers that wait for `busy_us` in each second may only be waiting for messages.
-    /// Such waits grow when there are fewer messages, but their sum does not.
+    /// Returns whether callers that wait for `busy_us` in each second may only be waiting for
+    /// messages. Such waits grow when there are fewer messages, but their sum does not.
     fn is_idling(&self, busy_us: f64, rate: f64, is_tcp: bool) -> bool {
         let has_slowed = rate < self.per_second(self.sample.count) / 2.0;
         let long_us = if has_slowed { LONG_POLL_US } else { PLAINLY_SLOW_US };
@@ -154,6 +157,11 @@ impl Past {
 }
 
 impl Track {
+    /// Creates a track that starts from `past`.
+    pub(super) fn resume(past: Past, now: UnixMillis) -> Self {
+        Self { past, active_at: now, ..Self::default() }
+    }
+
     pub(super) fn add(&mut self, sample: &Sample, now: UnixMillis) {
         if sample.is_idle() {
             return;
@@ -287,7 +295,8 @@ impl Track {
             {
                 share >= 0.25
             }
-            // The caller ends these. If it had only changed its habits, it would still get its data.
+            // The caller ends these. If it had only changed its habits, it would still get its
+            // data.
             (_, Change::Outcomes { outcome: AttemptOutcome::ShortLived, share, usual, .. }) => {
                 let usual_bytes = past.map_or(0.0, |past| past.per_second(past.sample.received));
                 share >= 0.9
@@ -295,12 +304,17 @@ impl Track {
                     && sum.received as f64 / seconds < usual_bytes / 2.0
             }
             (Kind::Outcome(AttemptOutcome::Backlogged), _) => false,
-            // The clients of a site may have changed their habits.
-            (
-                Kind::Outcome(AttemptOutcome::ClientError | AttemptOutcome::GrpcStatus)
-                | Kind::SlightlySlow,
-                _,
-            ) => false,
+            (Kind::SlightlySlow, _) => false,
+            // Scanners and new clients add refusals, but only a fault takes the successes away.
+            (Kind::Outcome(AttemptOutcome::ClientError | AttemptOutcome::GrpcStatus), _) => {
+                let has_halved = |past: &Past| {
+                    let (usual_bad, usual_of) = measure.count(&past.sample);
+                    let usual_good = past.per_second(usual_of - usual_bad);
+                    let added = bad as f64 / seconds - past.per_second(usual_bad);
+                    (of - bad) as f64 / seconds < usual_good / 2.0 && added >= usual_good / 10.0
+                };
+                share >= 0.5 && self.past().is_some_and(has_halved)
+            }
             // Where both sides close at once, chance decides which is first.
             (Kind::Outcome(AttemptOutcome::ClosedEarly), _) => false,
             (Kind::Closes | Kind::Outcome(_), _) => share >= 0.1,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mesh_core::evidence::{AttemptOutcome, ExchangeReport, Sample};
+use mesh_core::evidence::{ExchangeReport, Sample};
 use mesh_core::flow::OTHER;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
@@ -12,6 +12,8 @@ use super::SEPARATOR;
 
 /// The routes of an edge that a report names. The rarer ones are counted together.
 const ROUTES_PER_EDGE_MAX: usize = 32;
+/// It names this many more, even if they only got 4xx responses. They may have worked before.
+const REFUSED_ROUTES_MAX: usize = 4;
 
 /// Returns the reports for the series that were `taken`.
 pub(crate) fn report(
@@ -32,13 +34,11 @@ pub(crate) fn report(
     for ((src, dst), routes) in edges {
         let mut routes = Vec::from_iter(routes);
         // Scanners ask for any number of paths that do not exist.
-        let served = |sample: &Sample| {
-            let rejected = sample.count_where(|outcome, _| outcome == AttemptOutcome::ClientError);
-            sample.count - rejected + sample.waiting
-        };
-        routes.sort_by_key(|(_, sample)| Reverse(served(sample)));
+        routes.sort_by_key(|(_, sample)| Reverse((sample.served(), sample.count)));
+        let served = routes.iter().filter(|(_, sample)| sample.served() > 0).count();
+        let named = served.min(ROUTES_PER_EDGE_MAX) + REFUSED_ROUTES_MAX;
         for (rank, (route, mut sample)) in routes.into_iter().enumerate() {
-            let is_named = route.is_empty() || rank < ROUTES_PER_EDGE_MAX && served(&sample) > 0;
+            let is_named = route.is_empty() || rank < named;
             sample.remove_unreachable();
             let route = if is_named { route } else { OTHER };
             report.push_route(src.to_owned(), dst.clone(), route.to_owned(), sample);
