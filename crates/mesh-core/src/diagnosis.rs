@@ -380,6 +380,4 @@ fn list<T: Display>(items: impl IntoIterator<Item = T>, separator: &str) -> Stri
 #[cfg(test)]
 mod causes_tests;
 #[cfg(test)]
-mod simulation;
-#[cfg(test)]
 mod tests;

@@ -150,7 +150,6 @@ features! {
     AgentlessNodes = (6, Ignores, "catalog/register of Consul's API"),
     WorkloadJwts = (6, Ignores, "JWTs of services"),
     KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
-    ExchangeReports = (6, Ignores, "reports of whole exchanges"),
 
     Transparency = (7, Ignores, "transparent services and the addresses of hosts"),
     Adoption = (7, Ignores, "the adoption of a fleet"),

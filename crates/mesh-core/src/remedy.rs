@@ -44,7 +44,10 @@ remedies! {
     see_slow(service) "`mesh traffic slow {service} --since 1m` shows the slow requests, their instances and where the time goes";
     see_error(tap) "`mesh traffic tap {tap} --duration 10s` shows the error";
     check_port(service, tap) "check that {service} listens on its declared port and speaks its declared protocol; `mesh traffic tap {tap} --duration 10s` shows the error";
-    check_external(service, tap) "{service} is an external service, so check its DNS name, the network path to it and its TLS certificate; `mesh traffic tap {tap} --duration 10s` shows which of them fails";
+    check_external(service, tap)
+        "{service} is an external service, so check its DNS name, the network path to it and \
+         its TLS certificate; `mesh traffic tap {tap} --duration 10s` shows which of them \
+         fails";
     explain_denial(caller, service, request) "policy rejects them: see `mesh why {caller} {service}{request}` and `mesh policy log`";
     see_rejections(service) "policy rejects them: `mesh traffic denied {service} --since 5m` shows the rule or the rate limit";
     identify_client(service) "the client does not run as a service: check `unit` or `user` in its service file; `mesh status` has a note with its host, user and unit, and `mesh traffic denied {service} --since 5m` has the reason";

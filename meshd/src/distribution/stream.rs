@@ -292,7 +292,8 @@ impl<'a> AgentStream<'a> {
                     }
                     let (state, flows) = (self.distributor.node.state(), &self.distributor.flows);
                     flows.endpoints.record(&state, &report, clock::now());
-                    if !self.caller.supports(Feature::ExchangeReports) {
+                    // Reports of exchanges came in the same release, and show more.
+                    if !self.caller.supports(Feature::SocketWatch) {
                         flows.sightings.note_callees(&state, &report, clock::now());
                     }
                 }

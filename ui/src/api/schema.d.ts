@@ -4040,7 +4040,8 @@ export interface components {
         ExchangesResponse: {
             /**
              * Format: uint64
-             * @description The time that the counts cover, in milliseconds. It is less than was asked for after a restart.
+             * @description The time that the counts cover, in milliseconds. It is less than was asked for after a
+             *     restart.
              */
             duration_ms: number;
             /** @description An edge is missing if its callers have no agent, or one before 0.1.3. */
@@ -4667,7 +4668,10 @@ export interface components {
         Incident: {
             /** @description The services and sites that suffer from it, the nearest first. */
             affected: components["schemas"]["Affected"][];
-            /** @description The conditions of the cause's hosts, its load, and the last change before it began. */
+            /**
+             * @description What the cause's hosts report, its load, the change that may have caused it, and other
+             *     suspects.
+             */
             context: string[];
             /** @description The instance, if it alone is the cause. */
             instance: components["schemas"]["Name"] | null;
@@ -6973,8 +6977,8 @@ export interface components {
              */
             sent?: number;
             /**
-             * @description The times of those that succeeded, timed out or were given up: to the last byte of a response,
-             *     to the first bytes of a stream or a download, or to the reply on a TCP connection.
+             * @description The times of those that succeeded, timed out or were given up: to the last byte of a
+             *     response, to the first bytes of a stream or a download, or to the reply on a TCP connection.
              * @default {}
              */
             time?: {

@@ -28,6 +28,7 @@ const FLOOD_RATE_MIN: f64 = 2.0;
 pub(super) struct SymptomGraph<'a> {
     inbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
     outbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
+    callees: BTreeMap<&'a str, Vec<&'a str>>,
     /// The usual exchanges per second of all callers of each service.
     usual_rates: BTreeMap<&'a str, f64>,
 }
@@ -66,6 +67,7 @@ impl<'a> SymptomGraph<'a> {
     pub(super) fn new(symptoms: &'a [Symptom], calls: &'a [Call]) -> Self {
         let mut graph = Self::default();
         for call in calls {
+            graph.callees.entry(&call.src).or_default().push(call.dst.as_str());
             *graph.usual_rates.entry(call.dst.as_str()).or_default() += call.usual_rate;
         }
         for symptom in symptoms {
@@ -141,6 +143,16 @@ impl<'a> SymptomGraph<'a> {
                 rate: trouble.rate / callees.len().max(1) as f64,
                 ..trouble
             });
+        }
+        if reasons.is_empty() && matches!(trouble.change, Change::Slow { share, .. } if share < 0.5)
+        {
+            // Its callees may each pass on too few delays for a symptom of their own.
+            let callees = self.callees.get(service).into_iter().flatten();
+            let further = callees.flat_map(|callee| self.from(callee));
+            let further = further.filter(|call| call.is_firm && call.dst != symptom.dst);
+            reasons.extend(
+                further.filter(|call| call.outcome().is_none() && self.explains(call, &trouble)),
+            );
         }
         let usual_rate = self.usual_rates.get(service).copied().unwrap_or(f64::MAX);
         let is_flood = |surge: &&Symptom| {

@@ -1,5 +1,8 @@
 //! Tests each kind of problem, and that a healthy mesh has none.
 
+mod measure;
+mod simulation;
+
 use super::*;
 use crate::catalog::{Health, InstanceSpec};
 use crate::flow::{Class, FlowKey, Sums, Verdict, Wire};

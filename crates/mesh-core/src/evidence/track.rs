@@ -145,6 +145,16 @@ impl Past {
         may_block && busy_us < 2.0 * self.per_second(self.sample.time_us)
     }
 
+    /// Returns whether exchanges that are bad by `measure` have replaced half of the others in
+    /// `sample`, which covers so many `seconds`.
+    fn has_lost_half(&self, measure: Measure, sample: &Sample, seconds: f64) -> bool {
+        let ((bad, of), (usual_bad, usual_of)) =
+            (measure.count(sample), measure.count(&self.sample));
+        let usual_good = self.per_second(usual_of - usual_bad);
+        let added = bad as f64 / seconds - self.per_second(usual_bad);
+        (of - bad) as f64 / seconds < usual_good / 2.0 && added >= usual_good / 10.0
+    }
+
     /// Returns whether every message of the callers has had a prompt reply.
     fn is_request_reply(&self) -> bool {
         self.sample.waiting == 0 && self.sample.pipelined <= self.sample.count / 50
@@ -307,13 +317,8 @@ impl Track {
             (Kind::SlightlySlow, _) => false,
             // Scanners and new clients add refusals, but only a fault takes the successes away.
             (Kind::Outcome(AttemptOutcome::ClientError | AttemptOutcome::GrpcStatus), _) => {
-                let has_halved = |past: &Past| {
-                    let (usual_bad, usual_of) = measure.count(&past.sample);
-                    let usual_good = past.per_second(usual_of - usual_bad);
-                    let added = bad as f64 / seconds - past.per_second(usual_bad);
-                    (of - bad) as f64 / seconds < usual_good / 2.0 && added >= usual_good / 10.0
-                };
-                share >= 0.5 && self.past().is_some_and(has_halved)
+                share >= 0.5
+                    && self.past().is_some_and(|it| it.has_lost_half(measure, &sum, seconds))
             }
             // Where both sides close at once, chance decides which is first.
             (Kind::Outcome(AttemptOutcome::ClosedEarly), _) => false,

@@ -191,7 +191,7 @@ impl Fleet {
 
     pub(super) fn apply(&mut self, by: &crate::trust::Principal, command: CommandKind) {
         let before = self.world.state.clone();
-        self.world.index += 1;
+        (self.world.index, self.world.at) = (self.world.index + 1, self.world.at.plus(1));
         let command = crate::command::Command { at: self.world.at, by: by.clone(), kind: command };
         let outcome = self.world.state.apply(self.world.index, &command);
         assert!(!matches!(outcome, crate::command::Outcome::Rejected(_)), "{outcome:?}");

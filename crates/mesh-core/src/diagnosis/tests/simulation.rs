@@ -13,7 +13,7 @@ use crate::evidence::{AttemptOutcome, Monitor};
 
 const MINUTE: u64 = 60_000 / SLOT_MS;
 const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
+pub(super) const DAY: u64 = 24 * HOUR;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -253,13 +253,7 @@ fn first_cause_is_right_and_innocents_are_not_named_alone() {
     check_incidents(105);
 }
 
-#[test]
-#[ignore = "takes several minutes"]
-fn first_cause_is_right_in_a_thousand_incidents() {
-    check_incidents(1_000);
-}
-
-fn check_incidents(count: u64) {
+pub(super) fn check_incidents(count: u64) {
     let scores = Vec::from_iter((0..count).map(play).inspect(|score| {
         if !score.is_first_right || score.blames_innocent {
             println!("{}", score.account);
@@ -286,15 +280,9 @@ fn planned_and_harmless_things_raise_no_alarm() {
     check_quiet_days(1, 40 * MINUTE);
 }
 
-#[test]
-#[ignore = "takes several minutes"]
-fn quiet_week_raises_no_alarm() {
-    check_quiet_days(7, DAY);
-}
-
 /// Each `day` has a night, a nightly job, a host that is drained and rebooted, and a restart of the
 /// servers.
-fn check_quiet_days(days: u64, day: u64) {
+pub(super) fn check_quiet_days(days: u64, day: u64) {
     let size = 8;
     let mut fleet = Fleet::new(7, size);
     let has_spare = |host: &usize| {
