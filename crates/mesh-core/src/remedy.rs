@@ -86,8 +86,8 @@ remedies! {
     start_host(node)
         "check that {node} has power and a network; if it runs, run `systemctl restart mesh-agent` \
          there, and `journalctl -u mesh-agent -n 50` shows what stopped the agent";
-    check_host(node)
-        "see `top` and `dmesg` on {node}; `mesh node drain {node}` moves its calls to other hosts";
+    check_host(node, service)
+        "see `top` and `dmesg` on {node}; `mesh service show {service}` lists the other instances";
     check_path(from, node)
         "check the network from {from} to {node}; `mesh doctor agent` on {from} tests the link";
     check_hypervisor() "reduce the load on those hosts, or on the machine that they share";

@@ -13,7 +13,7 @@ use crate::name::{NodeName, ServiceName};
 use crate::time::UnixMillis;
 
 /// A fault of a service's own, and the same for a trouble that is too weak to be reported alone.
-const FAULT: f64 = 8.0;
+pub(super) const FAULT: f64 = 8.0;
 pub(super) const WEAK_FAULT: f64 = 3.0;
 /// A fault of a host, of a path or in policy.
 const PLACE: f64 = 11.0;
@@ -102,6 +102,7 @@ pub(super) struct Evidence<'a> {
     changes: &'a Changes,
     lost: BTreeMap<&'a NodeName, UnixMillis>,
     starved: BTreeMap<&'a NodeName, &'a Fact>,
+    shortages: Vec<&'a Fact>,
     /// The services that have any symptom.
     troubled: BTreeSet<&'a str>,
 }
@@ -116,6 +117,7 @@ impl<'a> Evidence<'a> {
             changes,
             lost: lost_hosts(observed),
             starved: starved.map(|fact| (&fact.node, fact)).collect(),
+            shortages: shortages(observed),
             troubled: harms.map(|symptom| symptom.dst.as_str()).collect(),
         }
     }
@@ -150,7 +152,7 @@ impl<'a> Evidence<'a> {
         let service = if root.is_harm() { root.dst.as_str() } else { &root.src };
         let is_own = |fact: &Fact| {
             fact.service.as_ref().is_some_and(|it| it.as_str() == service)
-                && places.includes(&fact.node) && !(fact.is_of_cpu() && root.is_error_response())
+                && places.includes(&fact.node) && (!root.is_error_response() || matches!(fact.kind, FactKind::Memory | FactKind::Io))
                 // All cgroups wait on a host that is short of something.
                 && !self.facts(|it| it.node == fact.node && it.service.is_none())
                     .any(|it| it.kind == fact.kind && it.kind != FactKind::Killed)
@@ -175,6 +177,8 @@ impl<'a> Evidence<'a> {
         let is_by_mesh = root.outcome().is_some_and(|outcome| by_mesh.contains(&outcome));
         let targets = [Target::Policy(root.dst.to_string()), Target::Mesh];
         let found = self.change(targets, is_by_mesh.then_some(Risk::Release), trouble);
+        // If policy empties a subset, the catalog states that.
+        let found = found.filter(|_| root.outcome() != Some(AttemptOutcome::NoEndpoint));
         Some(Explanation::new(Candidate::Policy(found?.0.at), PLACE).with_change(found))
     }
 
@@ -241,9 +245,7 @@ impl<'a> Evidence<'a> {
         &self, trouble: &Trouble<'a>, places: &Locations<'a>,
     ) -> impl Iterator<Item = (Explanation<'a>, f64)> {
         let is_response = trouble.root.is_error_response();
-        let is_shared =
-            self.starved.len() > 1 && 2 * self.starved.len() > self.observed.agents.len();
-        let is_possible = !is_made_by_policy(trouble.root);
+        let is_possible = !is_made_by_policy(trouble.root) && !trouble.root.is_refusal();
         places.hosts().into_iter().filter(move |_| is_possible).filter_map(move |node| {
             // A host slows the calls that it makes too, but cannot make others respond with errors.
             let serves = places.misfit_of_host(node);
@@ -256,19 +258,8 @@ impl<'a> Evidence<'a> {
                 (served, Some(_)) => served.all,
                 (served, None) => served.all + healthy(Some(node), None).all,
             };
-            let mut facts = self.facts(|fact| {
-                // The tasks of a unit that has used up its quota count as waiting on the host too.
-                let is_by_quota =
-                    || self.facts(|it| it.node == *node).any(|it| it.kind == FactKind::Throttled);
-                let is_of_cgroup = |it: &Fact| it.node == *node && it.service.is_some();
-                fact.node == *node
-                    && fact.service.is_none()
-                    && fact.kind.peer().is_none()
-                    && !(fact.is_of_cpu() && (is_shared || is_response || is_by_quota()))
-                    // A unit that is killed at its own limit says nothing about the host.
-                    && (fact.kind != FactKind::Killed
-                        || !self.facts(is_of_cgroup).any(|it| it.kind == FactKind::Killed))
-            });
+            let shortages = self.shortages.iter().copied().filter(|fact| fact.node == *node);
+            let mut facts = shortages.filter(|fact| !(fact.is_of_cpu() && is_response));
             let fact = facts.next().or_else(|| self.lossy_host(node).filter(|_| !is_response));
             let explanation = Explanation::new(Candidate::Host(node), PLACE)
                 .with_change(self.change([Target::Host(node.to_string())], None, trouble))
@@ -384,6 +375,25 @@ impl<'a> Explanation<'a> {
         let count = if self.fact.is_some() { count.min(BESIDE_FACT_MAX) } else { count };
         Self { cost: self.cost + each * count as f64, ..self }
     }
+}
+
+/// Returns the shortages that set a host apart from the others, the gravest first.
+fn shortages(Observed { symptoms, agents, .. }: Observed<'_>) -> Vec<&Fact> {
+    use FactKind::{Cpu, Io, Memory, Steal, Throttled};
+    let throttled = symptoms.facts.iter().filter(|fact| fact.kind == Throttled);
+    let throttled = BTreeSet::from_iter(throttled.map(|fact| &fact.node));
+    let of_hosts = symptoms.facts.iter().filter(|fact| fact.service.is_none());
+    let mut found = Vec::new();
+    for kind in [Memory, Steal, Cpu, Io] {
+        let short = Vec::from_iter(of_hosts.clone().filter(|fact| fact.kind == kind));
+        if short.len() == 1 || 2 * short.len() <= agents.len() {
+            // The tasks of a unit that has used up its quota count as waiting on the host too.
+            found.extend(
+                short.into_iter().filter(|it| kind != Cpu || !throttled.contains(&it.node)),
+            );
+        }
+    }
+    found
 }
 
 fn is_made_by_policy(symptom: &Symptom) -> bool {

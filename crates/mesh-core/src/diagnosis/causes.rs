@@ -165,6 +165,7 @@ fn relevant_symptoms(observed: Observed<'_>, flows: &FailingFlows) -> Vec<Sympto
             (None, _) if symptom.change == Change::Silent => !flows.active.contains(&edge),
             (None, _) => state.has_service(&symptom.dst),
         };
+        symptom.is_firm |= context::is_delayed_by_loss(observed, &symptom);
         // Anyone outside can give up requests.
         let is_given_up = symptom.outcome() == Some(AttemptOutcome::Abandoned)
             || matches!(symptom.change, Change::Impatient { .. });

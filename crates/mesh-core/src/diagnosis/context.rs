@@ -17,6 +17,10 @@ use crate::time::UnixMillis;
 const PLANNED_MS: u64 = 120_000;
 /// How much later than its last report something can still be heard from an agent that has gone.
 const HEARD_MS: u64 = 6_000;
+/// The retransmissions, the delay and the time from which loss is an incident.
+const LOSS_PERCENT: u64 = 10;
+const LOSS_DELAY_US: u64 = 50_000;
+const LOSS_MS: u64 = 30_000;
 const CONDITIONS_MAX: usize = 4;
 
 /// Returns the hosts that serve `service`.
@@ -36,10 +40,28 @@ pub(super) fn is_in_service(
         && host.is_some_and(|host| host.liveness == Liveness::Alive)
 }
 
+/// Returns whether `symptom` is a lasting delay on a link that loses many packets. Together they
+/// are certain, even if the delay alone is too small to report.
+pub(super) fn is_delayed_by_loss(observed: Observed<'_>, symptom: &Symptom) -> bool {
+    let runs_on = |service: &str, node: &NodeName| {
+        observed.state.services.get(service).is_some_and(|it| it.instances.contains_key(node))
+    };
+    let is_on_path = |fact: &Fact| {
+        let FactKind::Retransmissions(peer) = &fact.kind else { return false };
+        fact.value >= LOSS_PERCENT
+            && runs_on(&symptom.src, &fact.node)
+            && runs_on(symptom.dst.as_str(), peer)
+    };
+    matches!(symptom.change, Change::Slow { us, .. } if us >= LOSS_DELAY_US)
+        && observed.now.since(symptom.since) >= LOSS_MS
+        && observed.symptoms.facts.iter().any(is_on_path)
+}
+
 /// Returns the context of `problem`, whose clearest symptom is `root`.
 pub(super) fn of(
     observed: Observed<'_>, graph: &SymptomGraph<'_>, root: &Symptom, problem: &TrafficProblem,
 ) -> Vec<String> {
+    use AttemptOutcome::{Abandoned, Backlogged, ConnectFailed, NoEndpoint, NoResponse, Reset};
     let service = problem.service.as_ref().unwrap_or(&root.dst);
     let hosts = match &problem.node {
         Some(node) => BTreeSet::from([node]),
@@ -69,7 +91,16 @@ pub(super) fn of(
             && same.any(|it| it.service.is_some() != is_of_unit)
     };
     let own = strains.clone().filter(|it| it.service.as_ref().is_none_or(|own| own == service));
-    let own = own.filter(|it| !(it.is_of_cpu() && root.is_error_response()));
+    let own = own.filter(|fact| match fact.kind {
+        // The process may have been any, so this is worth a line only if the service has vanished.
+        FactKind::Killed if fact.service.is_none() => {
+            matches!(root.outcome(), Some(ConnectFailed | NoEndpoint | NoResponse | Reset))
+                && fact.since.0.abs_diff(root.since.0) < PLANNED_MS
+        }
+        FactKind::Killed | FactKind::Restarted => !root.is_error_response(),
+        FactKind::Memory => true,
+        _ => matches!(root.outcome(), None | Some(Abandoned | Backlogged | NoResponse)),
+    });
     // The gravest fact of each host and unit says enough.
     let mut told = BTreeSet::new();
     let facts = own.filter(|it| !is_implied(it) && told.insert((&it.node, it.service.is_some())));

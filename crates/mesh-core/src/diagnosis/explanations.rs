@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::candidates::{
-    Candidate, Claim, Evidence, Explanation, TOGETHER_MS, UNDECIDED, WEAK_FAULT,
+    Candidate, Claim, Evidence, Explanation, FAULT, TOGETHER_MS, UNDECIDED, WEAK_FAULT,
 };
 use super::causes::Observed;
 use super::changes::Changes;
@@ -58,7 +58,10 @@ pub(super) fn choose<'a>(
                 let is_stated = matches!(candidate, Candidate::LostHost(_) | Candidate::Stated(_));
                 let is_near = |claim: &Claim<'_>| {
                     let [a, b] = [claim, first].map(|it| troubles[it.trouble].since.0);
-                    (is_stated || a.abs_diff(b) <= TOGETHER_MS)
+                    let [own, other] = [claim, first].map(|it| &troubles[it.trouble]);
+                    (is_stated
+                        || a.abs_diff(b) <= TOGETHER_MS
+                            && fit_together(&first.explanation, own, other))
                         && claim.misfit < alone[claim.trouble]
                 };
                 let covered = all.iter().filter(|it| it.trouble == first.trouble || is_near(it));
@@ -74,12 +77,29 @@ pub(super) fn choose<'a>(
     let (mut open, mut verdicts) = (BTreeSet::from_iter(0..troubles.len()), Vec::new());
     while let Some((best, cause, covered)) = offers(&open).next() {
         let close = offers(&covered.iter().copied().collect());
-        let close = close.take_while(|(saved, ..)| best - saved < UNDECIDED).map(|offer| offer.1);
+        // Without a measured fact, two faults on one host may be a coincidence.
+        let is_inferred = matches!(cause.candidate, Candidate::Host(_)) && cause.fact.is_none();
+        let is_close = |saved: f64, other: &Explanation<'_>| {
+            let is_own = matches!(other.candidate, Candidate::Own(_));
+            best - saved < if is_inferred && is_own { FAULT } else { UNDECIDED }
+        };
+        let close = close.filter(|(saved, other, _)| is_close(*saved, other)).map(|offer| offer.1);
         let suspects = close.filter(|other| is_rival(cause.candidate, other.candidate)).collect();
         open.retain(|trouble| !covered.contains(trouble));
         verdicts.push(Verdict { cause, troubles: covered, suspects });
     }
     verdicts
+}
+
+/// Returns whether `explanation`, which begins with `first`, would also produce `trouble`.
+fn fit_together(explanation: &Explanation<'_>, trouble: &Trouble<'_>, first: &Trouble<'_>) -> bool {
+    match explanation.candidate {
+        Candidate::Policy(_) => trouble.is_firm && trouble.root.outcome() == first.root.outcome(),
+        Candidate::Host(_) if explanation.fact.is_none() => {
+            trouble.root.is_error_response() == first.root.is_error_response()
+        }
+        _ => true,
+    }
 }
 
 /// Returns whether `other` sends the reader somewhere else than `chosen` does.

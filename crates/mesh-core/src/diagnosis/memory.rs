@@ -43,6 +43,7 @@ struct Remembered {
     /// Whether it is listed although it is quiet.
     is_held: bool,
     is_quiet: bool,
+    is_repaired: bool,
 }
 
 impl IncidentKey {
@@ -71,8 +72,9 @@ impl IncidentMemory {
             }
             if !std::mem::replace(&mut known.is_quiet, true) && key.kind.is_none() {
                 let changes = changes.get_or_insert_with(|| Changes::new(observed));
-                known.is_held = (known.has_returned || known.incident.may_return)
-                    && !known.is_repaired(changes, now);
+                known.is_repaired = known.ends_with_change(changes, now);
+                known.is_held =
+                    (known.has_returned || known.incident.may_return) && !known.is_repaired;
             }
             // A deeper cause has been found, or the catalog now states this one.
             let is_replaced = current.iter().any(|other| {
@@ -82,11 +84,23 @@ impl IncidentMemory {
                         && problem.service.is_none()
                         && other.problem.node == problem.node
             });
-            let kept_ms = if key.kind.is_none() { SAME_INCIDENT_MS } else { RECURRENCE_MS };
+            let kept_ms = if key.kind.is_none() && !known.is_repaired {
+                SAME_INCIDENT_MS
+            } else {
+                RECURRENCE_MS
+            };
             now.since(known.seen_at) <= kept_ms && !(key.kind.is_none() && is_replaced)
         });
         for mut incident in current {
             let key = IncidentKey::of(&incident);
+            // A service that had no endpoint, and later responds with errors, has another fault.
+            let is_other = |known: &Remembered| {
+                known.incident.may_return != incident.may_return
+                    && now.since(known.seen_at) > RECURRENCE_MS
+            };
+            if self.0.get(&key).is_some_and(is_other) {
+                self.0.remove(&key);
+            }
             self.continue_known(&mut incident, now);
             let known = self.0.get(&key);
             let has_returned = known.is_some_and(|known| {
@@ -96,7 +110,14 @@ impl IncidentMemory {
                 let (is_held, is_quiet) = (false, false);
                 self.0.insert(
                     key,
-                    Remembered { incident, seen_at: now, has_returned, is_held, is_quiet },
+                    Remembered {
+                        incident,
+                        seen_at: now,
+                        has_returned,
+                        is_held,
+                        is_quiet,
+                        is_repaired: false,
+                    },
                 );
             }
         }
@@ -165,7 +186,7 @@ impl IncidentMemory {
 
 impl Remembered {
     /// Returns whether its service has changed since it began, shortly before it ended.
-    fn is_repaired(&self, changes: &Changes, now: UnixMillis) -> bool {
+    fn ends_with_change(&self, changes: &Changes, now: UnixMillis) -> bool {
         let problem = &self.incident.problem;
         let began = problem.since.unwrap_or(now).plus(RECURRENCE_MS / 2);
         let from = began.max(UnixMillis(self.seen_at.0.saturating_sub(REPAIR_MS)));

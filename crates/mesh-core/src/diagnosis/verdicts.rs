@@ -41,7 +41,7 @@ pub(super) fn problem(
                 _ => "they began together",
             });
             let message = format!("host {host} is the cause of {harm} in {names}: {reason}");
-            (message, remedy::check_host(host))
+            (message, remedy::check_host(host, victim))
         }
         Candidate::Path(a, b) => {
             let (from, to) =

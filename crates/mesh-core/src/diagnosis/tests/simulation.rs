@@ -163,7 +163,7 @@ fn inject(fleet: &mut Fleet, fault: Fault, service: usize) -> Option<Truth> {
 }
 
 /// Makes the changes that a busy team makes: each service has a release and a policy change every
-/// few hours, and hosts have spikes of load.
+/// few hours, and hosts have spikes of load and jobs that run out of memory.
 fn change_harmlessly(fleet: &mut Fleet) {
     for service in 0..fleet.services.len() {
         if fleet.random.once_in(3 * HOUR) {
@@ -178,6 +178,7 @@ fn change_harmlessly(fleet: &mut Fleet) {
         if fleet.random.once_in(if host.cpu_pressure == 0 { 3 * HOUR } else { 2 * MINUTE }) {
             host.cpu_pressure = 50 - host.cpu_pressure;
         }
+        host.kills_job = fleet.slot.is_multiple_of(19);
     }
 }
 
@@ -388,4 +389,31 @@ fn starved_machine_is_one_incident() {
         shown.len() == 1 && shown[0].starts_with("several hosts are short of CPU"),
         "{shown:#?}"
     );
+}
+
+#[test]
+fn host_without_a_measured_fault_is_not_named_alone_for_two_services() {
+    let mut named = 0;
+    for seed in 1..=12 {
+        let mut fleet = Fleet::new(seed, 8);
+        (0..MINUTE).for_each(|_| fleet.step());
+        let is_only_there = |at: &usize, host| {
+            let service = &fleet.services[*at];
+            service.visitors == 0.0 && service.instances.iter().all(|it| it.host == host)
+        };
+        let alone = |host| Vec::from_iter((0..8).filter(|at| is_only_there(at, host)));
+        let Some(pair) = (0..fleet.hosts.len()).map(alone).find(|it| it.len() > 1) else {
+            continue;
+        };
+        for service in &pair[..2] {
+            inject(&mut fleet, Fault::Slowness, *service).unwrap();
+        }
+        (0..MINUTE).for_each(|_| fleet.step());
+        for incident in fleet.incidents().iter().filter(|it| it.problem.service.is_none()) {
+            assert!(incident.problem.message.contains("may also be"), "{incident:?}");
+            assert!(!incident.problem.fix.contains("drain"), "{incident:?}");
+            named += 1;
+        }
+    }
+    assert!(named > 0);
 }

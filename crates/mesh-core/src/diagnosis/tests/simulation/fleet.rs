@@ -74,6 +74,7 @@ pub(super) struct Host {
     pub(super) is_drained: bool,
     pub(super) defect: Defect,
     pub(super) cpu_pressure: u8,
+    pub(super) kills_job: bool,
     /// Whether its kernel measures pressure, and its agent finds the cgroups.
     pub(super) has_readings: bool,
 }
@@ -413,6 +414,7 @@ impl Fleet {
                 }
             }
         }
+        readings.oom_kills += u32::from(self.hosts[host].kills_job);
         readings.pressure.cpu = self.hosts[host].cpu_pressure + self.random.below(15) as u8;
         let readings =
             if self.hosts[host].has_readings { readings } else { HostReadings::default() };
