@@ -220,13 +220,14 @@ test('draining a host warns about its last instances', async ({ page }) => {
 test('worked example: a host’s services are down', async ({ page }) => {
   await db2.kill();
   const problems = card(page, 'Problems');
-  await expect(
-    problems.getByRole('listitem').filter({ has: link(page, 'Host db-2 is gone') }),
-  ).toContainText(/for \d+ (s|min)/);
-  await link(problems, /reports.*no usable endpoint/).click();
+  const title = /db-2: its agent is gone/;
+  const incident = problems.getByRole('listitem').filter({ has: link(page, title) });
+  await expect(incident).toContainText('reports (no usable endpoint)');
+  await expect(incident).toContainText(/for \d+ (s|min)/);
+  await link(problems, title).click();
   await expect(row(page, 'reports-1')).toContainText('Host gone');
-  await link(page, 'db-2').click();
-  await expect(page.getByRole('alert')).toContainText(/last seen \d+ (s|min) ago/);
+  const notice = page.getByRole('alert').filter({ hasText: 'last seen' });
+  await expect(notice).toContainText(/last seen \d+ (s|min) ago/);
   await link(page.getByRole('main'), 'Events').click();
   await expect(row(page, 'Node gone')).toContainText(/\d\d:\d\d:\d\d.*db-2/);
 });

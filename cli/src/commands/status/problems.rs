@@ -5,7 +5,7 @@ use std::fmt;
 
 use mesh_core::api::{AgentStatus, Incident, IncidentList, ServerStatus, Severity};
 use mesh_core::catalog::{Instance, Liveness, Node};
-use mesh_core::diagnosis::{AgentWarning, ProblemKind};
+use mesh_core::diagnosis::AgentWarning;
 use mesh_core::limits::LEAF_LATE_PART;
 use mesh_core::name::NodeName;
 use mesh_core::stream::ExposedPort;
@@ -94,14 +94,6 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let lifetime = lifetime.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
     let resting = drained_and_offline(nodes, agents);
     for agent in agents.iter().filter(|agent| !resting.contains(&agent.node)) {
-        let is_told = observed.iter().map(|incident| &incident.problem).any(|problem| {
-            problem.kind == ProblemKind::HostOutage.as_str()
-                && problem.service.is_none()
-                && problem.node.as_ref() == Some(&agent.node)
-        });
-        if is_told && !agent.connected {
-            continue;
-        }
         problems.extend(disconnected(agent, gone.contains(&agent.node), now));
         problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
         let by_instance = agent.report.exposed.chunk_by(|a, b| a.instance == b.instance);

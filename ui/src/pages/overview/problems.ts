@@ -91,7 +91,6 @@ function hostProblems(inputs: Inputs): Problem[] {
   const nodes = inputs.nodes.filter((node) => !isExcused(node));
   const problems = nodes.flatMap((node) => {
     const agent = agents.get(node.name);
-    if (agent && !agent.connected && isKnownToBeGone(node.name, inputs)) return [];
     return [...contactProblems(node, agent), ...(agent ? agentProblems(agent, inputs) : [])];
   });
   const suspects = nodes.filter(({ liveness }) => liveness === 'suspect').length;
@@ -101,14 +100,6 @@ function hostProblems(inputs: Inputs): Problem[] {
     problems.push(warning(title, href(['hosts']), { detail }));
   }
   return problems;
-}
-
-/** Returns whether an incident already says that the agent of `host` is gone. */
-function isKnownToBeGone(host: string, { diagnosed }: Inputs): boolean {
-  return (diagnosed?.incidents ?? []).some(
-    ({ is_observed, problem: { kind, service, node } }) =>
-      is_observed && kind === 'host_outage' && service == null && node === host,
-  );
 }
 
 function contactProblems({ name, liveness, last_seen }: Schema['Node'], agent?: Agent): Problem[] {
