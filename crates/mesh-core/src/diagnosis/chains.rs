@@ -201,7 +201,7 @@ impl<'a> SymptomGraph<'a> {
         let is_old_habit = !call.is_firm
             && call.outcome().is_none()
             && call.since.0 + HARMLESS_MS < trouble.since_ms;
-        // A fault that pauses begins anew for the callee, but not for callers with less traffic.
+        // After a pause, the callee's symptom gets a new start, but a quieter caller's does not.
         let is_whole = call.mostly_fails() || call.rate >= WHOLE_PART * trouble.rate;
         if is_later && !is_whole || is_old_habit {
             return false;

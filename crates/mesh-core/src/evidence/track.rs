@@ -146,7 +146,7 @@ impl Past {
     }
 
     /// Returns whether exchanges that are bad by `measure` have replaced half of the others in
-    /// `sample`, which covers so many `seconds`.
+    /// `sample`. `seconds` is the length of that sample.
     fn has_lost_half(&self, measure: Measure, sample: &Sample, seconds: f64) -> bool {
         let ((bad, of), (usual_bad, usual_of)) =
             (measure.count(sample), measure.count(&self.sample));
