@@ -468,7 +468,9 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("scale", scale::run(Arc::clone(&server.autoscaler), tasks.stop_signal()));
     tasks.spawn("sessions", crate::kv::run(Arc::clone(&server.kv), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
-    tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
+    let problems =
+        api::track_problems(Arc::clone(server), data_dir.incidents(), tasks.stop_signal());
+    tasks.spawn("problems", problems);
     tasks.spawn(
         "events",
         events::run(Arc::clone(&server.events), node(), data_dir.incidents(), tasks.stop_signal()),

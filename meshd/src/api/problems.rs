@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -46,6 +47,7 @@ const PAUSE_FACTOR: u32 = 10;
 #[derive(Debug, Default)]
 pub(crate) struct ProblemTracker {
     memory: Mutex<IncidentMemory>,
+    open: Mutex<OpenIncidents>,
     latest: watch::Sender<Arc<Diagnosis>>,
     subscribed: Notify,
 }
@@ -78,8 +80,12 @@ impl ProblemTracker {
 }
 
 /// Diagnoses the mesh periodically until `stop`, so that problems have a start time even if nobody
-/// was looking.
-pub(crate) async fn track_problems(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+/// was looking. `file` holds the events of past incidents.
+pub(crate) async fn track_problems(
+    server: Arc<Server>, file: PathBuf, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let stored = run_blocking(|| incidents::load(&file));
+    *server.problems.open.lock().unpoisoned() = OpenIncidents::resume(&stored, clock::now());
     tokio::select! {
         never = diagnose_forever(&server) => match never {},
         () = stop.requested() => Ok(()),
@@ -89,7 +95,6 @@ pub(crate) async fn track_problems(server: Arc<Server>, mut stop: Stop) -> Resul
 async fn diagnose_forever(server: &Server) -> Infallible {
     let tracker = &server.problems;
     let (mut generation, mut previous) = (0, BTreeSet::new());
-    let mut open = OpenIncidents::default();
     loop {
         if tracker.latest.receiver_count() == 0 {
             let _ = timeout(IDLE_EVERY, tracker.subscribed.notified()).await;
@@ -102,7 +107,7 @@ async fn diagnose_forever(server: &Server) -> Infallible {
         let now = clock::now();
         generation += u64::from(current != previous);
         previous = current;
-        let events = open.update(&incidents, server.node.name(), now);
+        let events = tracker.open.lock().unpoisoned().update(&incidents, server.node.name(), now);
         // This fails if no stream is open, and then nothing needs to be kept.
         let _ = tracker.latest.send(Arc::new(Diagnosis { generation, incidents, agents }));
         let pause = (started_at.elapsed() * PAUSE_FACTOR).clamp(WATCHED_EVERY, IDLE_EVERY);
@@ -261,7 +266,9 @@ fn evaluate(
         if !matches!(principal.and_then(Principal::role), Some(Role::Operator { .. })) {
             memory.update(observed, &incidents);
         }
-        memory.recall(incidents, now, is_visible)
+        let mut incidents = memory.recall(incidents, now, is_visible);
+        server.problems.open.lock().unpoisoned().restore_starts(&mut incidents);
+        incidents
     })
 }
 

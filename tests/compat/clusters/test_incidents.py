@@ -77,11 +77,11 @@ def fill_disk(shop):
     refuse_clients(shop)
 
 
-def drop_packets(shop, condition=""):
-    """Drops packets from payments to ledger, of connections that exist too."""
-    source = shop.hosts["payments"].address
+def drop_packets(shop, condition="", ends=("payments", "ledger")):
+    """Drops packets from one service to another, of connections that exist too."""
+    source = shop.hosts[ends[0]].address
     chain = f"type filter hook input priority 0; ip saddr {source} {condition} drop;"
-    shop.hosts["ledger"].run("nft", f"table ip loss {{ chain in {{ {chain} }}; }}", user=0)
+    shop.hosts[ends[1]].run("nft", f"table ip loss {{ chain in {{ {chain} }}; }}", user=0)
 
 
 def lose_large_packets(shop):
@@ -206,7 +206,7 @@ CATALOG = [
     Incident("callee's agent dead", kill_agent("ledger"), {"ledger": "ledger-N|unreachable"}),
     Incident(
         "flood",
-        behave("worker", rate=25),
+        behave("worker", rate=30),
         {"worker": "worker-N sends"},
         "orders-N",
         Shop.add_worker,
@@ -255,6 +255,11 @@ CATALOG = [
         {"ledger": r"^host h\d+ is the cause of delays in ledger-N, search-N"},
         "ledger-N|search-N",
         lambda shop: shop.move("search", beside="ledger"),
+    ),
+    Incident(
+        "cut off from the database",
+        lambda shop: drop_packets(shop, ends=("ledger", "db")),
+        {"db": "unreachable.*affected: .*ledger-N"},
     ),
     Incident(
         "lossy path",
@@ -345,10 +350,16 @@ def test_causes_are_named_and_can_be_read_after_a_restart(mesh):
     mesh.processes.wait_until(
         "the incidents are events", lambda: {"ledger-1", "db-2"} <= dict(announced()).keys()
     )
-    before = announced()
+
+    def start():
+        problems = (it["problem"] for it in mesh.query("status")["incidents"])
+        return next((it["since"] // 1000 for it in problems if it["service"] == "ledger-1"), None)
+
+    before, first_start = announced(), start()
     mesh.processes.stop("meshd")
     mesh.start_server()
     mesh.processes.wait_until("the events are read again", lambda: before <= announced())
+    assert mesh.processes.wait_until("the incident shows again", start, 90) == first_start
 
 
 BATCHES = [CATALOG[first : first + 10] for first in range(2, len(CATALOG), 10)]

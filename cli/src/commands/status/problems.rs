@@ -197,7 +197,8 @@ fn disconnected(agent: &AgentStatus, is_gone: bool, now: UnixMillis) -> Option<P
 fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Problem> {
     let node = &agent.node;
     let mut problems = Vec::new();
-    if let Some(behind) = behind(agent) {
+    // Without a connection, it cannot be anything else.
+    if let Some(behind) = behind(agent).filter(|_| agent.connected) {
         let (has, wants) = (agent.report.applied, agent.wanted);
         problems.push(Problem::new(
             format!("{node}: {behind} (has {has}, wants {wants})"),

@@ -341,7 +341,7 @@ mod tests {
 policy    v4, access enforce, revision 1.42
 leader    ctl-1, term 3 (asked ctl-2)
 catalog   2 nodes, 3 services, 1 instance
-health    4 problems, listed at the end
+health    3 problems, listed at the end
 
 SERVER  STATE  ROLE    REVISION  API            VERSION
 ctl-1   live   leader  1.42      10.0.0.1:7300  0.1.0
@@ -352,10 +352,9 @@ db-1   stale  behind by 4  expired 2h ago  3m ago  10.0.0.3:5432  0.1.0
 web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
 × db-1: no connection, last seen 3m ago; if it still runs, it keeps its last config
-× db-1: behind by 4 (has 1.38, wants 1.42)
 × db-1: the certificate of spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/db expired 2h ago
 × db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address
-4 problems";
+3 problems";
         assert_eq!(golden(&health), want);
         assert!(!health.ok);
     }

@@ -39,6 +39,9 @@ pub struct Incident {
     /// Whether only symptoms show it, so that their end does not prove its end.
     #[serde(skip)]
     pub(crate) may_return: bool,
+    /// Whether calls are late. Otherwise they fail, or nothing is known about them.
+    #[serde(skip)]
+    pub(crate) is_delay: bool,
 }
 
 /// A service or a site that suffers from an incident.

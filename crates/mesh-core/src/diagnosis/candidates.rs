@@ -43,6 +43,8 @@ const NEW_REPLIES: f64 = 4.0;
 /// For a caller whose requests alone fail, and for one whose requests alone are refused.
 const SOLE_SUFFERER: f64 = 2.0;
 const SOLE_REFUSED: f64 = 3.0;
+/// For a caller that is blamed for the delays of a service which nobody else calls.
+const UNCOMPARED_DELAY: f64 = 3.0;
 /// An explanation that costs less than this much more than the best is a suspect.
 pub(super) const UNDECIDED: f64 = 2.5;
 
@@ -209,7 +211,8 @@ impl<'a> Evidence<'a> {
             let is_sole = calls.clone().any(|call| call.dst == root.dst && call.src != *caller);
             let cost = NEIGHBOR
                 - if is_sole { SOLE_SUFFERER } else { 0.0 }
-                - if root.is_refusal() { SOLE_REFUSED } else { 0.0 };
+                - if root.is_refusal() { SOLE_REFUSED } else { 0.0 }
+                + if root.is_delay() && !is_sole { UNCOMPARED_DELAY } else { 0.0 };
             let blamed =
                 Explanation::new(Candidate::Caller(caller), cost).with_change(released(caller));
             // A common caller is no evidence by itself.

@@ -107,6 +107,7 @@ pub fn find_causes(
     let silences =
         unfelt::silences(observed, &changes, &symptoms, problems, &incidents, &is_visible);
     incidents.extend(silences);
+    incidents.extend(unfelt::lossy_paths(observed, problems, &incidents));
     for node in context::lost_hosts(observed).into_keys() {
         let own = incidents.iter_mut().find(|it| is_of_host(&it.problem, node));
         absorbed.extend(own.into_iter().flat_map(|it| inquiry.absorb_problems_of(node, it)));
@@ -144,6 +145,7 @@ impl Incident {
             context,
             affected,
             may_return: false,
+            is_delay: false,
         }
     }
 }
@@ -165,7 +167,6 @@ fn relevant_symptoms(observed: Observed<'_>, flows: &FailingFlows) -> Vec<Sympto
             (None, _) if symptom.change == Change::Silent => !flows.active.contains(&edge),
             (None, _) => state.has_service(&symptom.dst),
         };
-        symptom.is_firm |= context::is_delayed_by_loss(observed, &symptom);
         // Anyone outside can give up requests.
         let is_given_up = symptom.outcome() == Some(AttemptOutcome::Abandoned)
             || matches!(symptom.change, Change::Impatient { .. });
@@ -232,7 +233,8 @@ impl<'a> Inquiry<'a> {
         let own = self.graph.of(service).filter(|other| may_be_passed_on(other));
         let is_recent = own.map(|other| other.since).all(|since| now.since(since) < HOLD_OFF_MS);
         let is_denied = root.outcome() == Some(AttemptOutcome::Denied);
-        let known = || self.unavailable(&root.dst).or_else(|| self.host_fault(root));
+        let of_hosts = || self.host_fault(root).or_else(|| self.unreachable_callee(root));
+        let known = || self.unavailable(&root.dst).or_else(of_hosts);
         match known().filter(|_| !is_denied) {
             None if may_be_passed_on(root) && is_recent && symptoms.callers.contains(service) => {
                 Origin::Unknown
@@ -285,10 +287,7 @@ impl<'a> Inquiry<'a> {
     fn host_fault(&self, root: &Symptom) -> Option<usize> {
         use ProblemKind::{ClusterUnsupported, DuplicateAgent, HostOutage, UnreachableHost};
         let (state, service) = (self.observed.state, &root.dst);
-        let hosts = root
-            .instance
-            .as_ref()
-            .map_or_else(|| hosts_of(state, service), |(node, _)| BTreeSet::from([node]));
+        let hosts = context::hosts_with(state, root);
         let calls = |other: &ServiceName| {
             state.instances(service).any(|it| it.spec.upstreams.contains(other))
         };
@@ -306,6 +305,21 @@ impl<'a> Inquiry<'a> {
                 && (is_of(problem, &[HostOutage, ClusterUnsupported]) && is_related
                     || is_of(problem, &[UnreachableHost, DuplicateAgent]) && !is_answer)
         })
+    }
+
+    /// Returns the problem of a host that the service of `root` calls, and cannot reach from where
+    /// it fails. A caller that gives up while it connects leaves no symptom on that edge.
+    fn unreachable_callee(&self, root: &Symptom) -> Option<usize> {
+        let Observed { state, symptoms, .. } = self.observed;
+        let is_unreachable = |it: &TrafficProblem| is_of(it, &[ProblemKind::UnreachableHost]);
+        (may_be_passed_on(root) && self.problems.iter().any(is_unreachable)).then_some(())?;
+        let cut_off = context::unreachable_from(self.observed, &context::hosts_with(state, root));
+        let calls = symptoms.calls.iter().filter(|call| call.src == root.dst.as_str());
+        let is_needed = |node: &NodeName| {
+            cut_off.contains(node)
+                && calls.clone().any(|it| hosts_of(state, &it.dst).contains(node))
+        };
+        self.problems.iter().position(|it| is_unreachable(it) && it.node.iter().any(is_needed))
     }
 
     fn unknown(
@@ -356,6 +370,7 @@ impl<'a> Inquiry<'a> {
         let is_by_application =
             root.outcome() != Some(AttemptOutcome::NoEndpoint) && may_be_passed_on(root);
         incident.may_return = !is_stated && is_by_application;
+        incident.is_delay = root.is_delay();
         if is_own && !matches!(cause.candidate, Candidate::LostHost(_)) {
             let instance = root.instance.clone().filter(|_| is_direct && !is_stated);
             incident.instance = instance.map(|(_, id)| id);

@@ -22,6 +22,10 @@ const HARMFUL_US: u64 = 200_000;
 /// exchanges per second.
 const FLOOD_PART: f64 = 1.5;
 const FLOOD_RATE_MIN: f64 = 2.0;
+/// A surge that is this much older than the failures of its calls does not follow from them.
+const SURGE_LEAD_MS: u64 = 10_000;
+/// The most that retries after timeouts multiply a load by.
+const RETRIES_MAX: f64 = 6.0;
 
 /// The symptoms of a mesh, by the services that they are about and by their callers.
 #[derive(Default)]
@@ -160,10 +164,7 @@ impl<'a> SymptomGraph<'a> {
             matches!(surge.change, Change::Surge { .. })
                 && (surge.is_firm || added >= (FLOOD_PART * usual_rate).max(FLOOD_RATE_MIN))
                 && surge.since.0 <= trouble.since_ms + 5_000
-                // Calls that fail are repeated, so their rate follows from the fault.
-                && !self.of(service).any(|other| {
-                    other.src == surge.src && other.outcome().is_some() && other.rate > surge.rate / 4.0
-                })
+                && !self.of(service).any(|other| is_retried(other, surge))
         };
         // A flood that makes the callee's own callees slow is found from those.
         if reasons.is_empty() { self.of(service).filter(is_flood).collect() } else { reasons }
@@ -229,6 +230,17 @@ impl<'a> SymptomGraph<'a> {
             (Change::Slow { us, .. }, _) => is_needed && us >= HARMFUL_US,
         }
     }
+}
+
+/// Returns whether `surge` may consist of the repetitions of calls that have `failed`.
+fn is_retried(failed: &Symptom, surge: &Symptom) -> bool {
+    // A caller that waits for each attempt repeats it only a few times.
+    let is_too_large = failed.is_delay() && surge.rate > RETRIES_MAX * surge.usual_rate;
+    failed.src == surge.src
+        && failed.outcome().is_some()
+        && failed.rate > surge.rate / 4.0
+        && failed.since.since(surge.since) <= SURGE_LEAD_MS
+        && !is_too_large
 }
 
 /// Returns whether a service can cause `symptom` by passing on what its own callees do.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::causes::Observed;
 use super::chains::SymptomGraph;
 use super::changes::Changes;
-use super::{DISK_FULL, STILL_SERVING, headline};
+use super::{AgentWarning, DISK_FULL, STILL_SERVING, headline, revocations};
 use crate::api::{Severity, TrafficProblem};
 use crate::catalog::{Health, Liveness};
 use crate::evidence::{AttemptOutcome, Change, Fact, FactKind, Symptom};
@@ -17,10 +17,6 @@ use crate::time::UnixMillis;
 const PLANNED_MS: u64 = 120_000;
 /// How much later than its last report something can still be heard from an agent that has gone.
 const HEARD_MS: u64 = 6_000;
-/// The retransmissions, the delay and the time from which loss is an incident.
-const LOSS_PERCENT: u64 = 10;
-const LOSS_DELAY_US: u64 = 50_000;
-const LOSS_MS: u64 = 30_000;
 const CONDITIONS_MAX: usize = 4;
 
 /// Returns the hosts that serve `service`.
@@ -28,6 +24,12 @@ pub(super) fn hosts_of<'a>(state: &'a MeshState, service: &ServiceName) -> BTree
     let of_service = state.services.get(service).into_iter().flat_map(|it| &it.instances);
     let serving = of_service.filter(|(_, all)| all.values().any(|it| !it.spec.is_client_only()));
     serving.map(|(node, _)| node).collect()
+}
+
+/// Returns the host of the instance that has `symptom`, or all hosts of its service.
+pub(super) fn hosts_with<'a>(state: &'a MeshState, symptom: &'a Symptom) -> BTreeSet<&'a NodeName> {
+    let of_instance = symptom.instance.as_ref().map(|(node, _)| [node].into());
+    of_instance.unwrap_or_else(|| hosts_of(state, &symptom.dst))
 }
 
 /// Returns whether callers still choose an instance.
@@ -40,21 +42,19 @@ pub(super) fn is_in_service(
         && host.is_some_and(|host| host.liveness == Liveness::Alive)
 }
 
-/// Returns whether `symptom` is a lasting delay on a link that loses many packets. Together they
-/// are certain, even if the delay alone is too small to report.
-pub(super) fn is_delayed_by_loss(observed: Observed<'_>, symptom: &Symptom) -> bool {
-    let runs_on = |service: &str, node: &NodeName| {
-        observed.state.services.get(service).is_some_and(|it| it.instances.contains_key(node))
+/// Returns the hosts to which the agents on all of `hosts` cannot open a link.
+pub(super) fn unreachable_from(
+    observed: Observed<'_>, hosts: &BTreeSet<&NodeName>,
+) -> BTreeSet<NodeName> {
+    let of_host = |host: &&NodeName| {
+        let own = observed.agents.iter().filter(|it| it.connected && it.node == **host);
+        let warnings = own.flat_map(|agent| &agent.report.warnings);
+        BTreeSet::from_iter(warnings.filter_map(|text| match AgentWarning::parse(text)? {
+            AgentWarning::Unreachable { node, .. } => Some(node),
+            _ => None,
+        }))
     };
-    let is_on_path = |fact: &Fact| {
-        let FactKind::Retransmissions(peer) = &fact.kind else { return false };
-        fact.value >= LOSS_PERCENT
-            && runs_on(&symptom.src, &fact.node)
-            && runs_on(symptom.dst.as_str(), peer)
-    };
-    matches!(symptom.change, Change::Slow { us, .. } if us >= LOSS_DELAY_US)
-        && observed.now.since(symptom.since) >= LOSS_MS
-        && observed.symptoms.facts.iter().any(is_on_path)
+    hosts.iter().map(of_host).reduce(|a, b| &a & &b).unwrap_or_default()
 }
 
 /// Returns the context of `problem`, whose clearest symptom is `root`.
@@ -146,6 +146,8 @@ pub(super) fn lost_hosts(observed: Observed<'_>) -> BTreeMap<&NodeName, UnixMill
     if agents.iter().all(|agent| !agent.connected || lost.contains_key(&agent.node)) {
         lost.clear();
     }
+    // The revocation is the reason that such an agent is gone.
+    lost.retain(|node, _| revocations::of_node(observed.state, node).is_none());
     lost
 }
 

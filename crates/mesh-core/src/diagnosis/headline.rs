@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::context::hosts_of;
+use super::context::hosts_with;
 use super::requests::UNKNOWN;
 use super::{ProblemKind, list};
 use crate::api::TrafficProblem;
@@ -19,7 +19,7 @@ pub(super) fn of(
     state: &MeshState, symptom: &Symptom, edge: &Symptom, is_outage: bool,
 ) -> TrafficProblem {
     let Symptom { src, dst, instance, .. } = symptom;
-    let hosts = instance.as_ref().map_or_else(|| hosts_of(state, dst), |(node, _)| [node].into());
+    let hosts = hosts_with(state, symptom);
     let on_hosts = on_hosts(&hosts);
     let subject = match instance {
         Some((_, id)) => format!("instance {id} of service {dst}{on_hosts}"),

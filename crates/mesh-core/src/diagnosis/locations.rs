@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::causes::Observed;
-use super::context::hosts_of;
+use super::context::hosts_with;
 use super::explanations::Trouble;
 use crate::evidence::{Cell, evidence};
 use crate::name::NodeName;
@@ -63,10 +63,9 @@ impl<'a> Locations<'a> {
             cells.clear();
         }
         let callers = trouble.symptoms.iter().filter_map(|it| state.services.get(it.src.as_str()));
-        let of_instance = root.instance.as_ref().map(|(node, _)| BTreeSet::from([node]));
         let mut found = Self {
             cells,
-            hosts: of_instance.unwrap_or_else(|| hosts_of(state, &root.dst)),
+            hosts: hosts_with(state, root),
             sufferers: callers.flat_map(|caller| caller.instances.keys()).collect(),
             is_one_instance: root.instance.is_some(),
             fitting: Vec::new(),

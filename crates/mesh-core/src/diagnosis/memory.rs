@@ -93,12 +93,7 @@ impl IncidentMemory {
         });
         for mut incident in current {
             let key = IncidentKey::of(&incident);
-            // A service that had no endpoint, and later responds with errors, has another fault.
-            let is_other = |known: &Remembered| {
-                known.incident.may_return != incident.may_return
-                    && now.since(known.seen_at) > RECURRENCE_MS
-            };
-            if self.0.get(&key).is_some_and(is_other) {
+            if self.0.get(&key).is_some_and(|known| known.is_other_than(&incident, now)) {
                 self.0.remove(&key);
             }
             self.continue_known(&mut incident, now);
@@ -169,7 +164,8 @@ impl IncidentMemory {
 
     /// Gives `incident` the earliest start and the highest severity that it has had.
     fn continue_known(&self, incident: &mut Incident, now: UnixMillis) {
-        let known = self.0.get(&IncidentKey::of(incident)).map(|known| &known.incident);
+        let known = self.0.get(&IncidentKey::of(incident));
+        let known = known.filter(|it| !it.is_other_than(incident, now)).map(|it| &it.incident);
         let starts = [incident.problem.since, known.and_then(|known| known.problem.since)];
         incident.problem.since = starts.into_iter().flatten().chain([now]).min();
         // The last symptoms of a fault that the catalog has stated are not worth a wait.
@@ -185,6 +181,14 @@ impl IncidentMemory {
 }
 
 impl Remembered {
+    /// Returns whether `incident`, which has the same subject, is another fault: errors after a
+    /// lack of endpoints, for example, or delays after errors.
+    fn is_other_than(&self, incident: &Incident, now: UnixMillis) -> bool {
+        let nature = |it: &Incident| (it.may_return, it.is_delay);
+        let has_ended = self.is_quiet && now.since(self.seen_at) > RECURRENCE_MS / 2;
+        nature(&self.incident) != nature(incident) && (has_ended || self.is_repaired)
+    }
+
     /// Returns whether its service has changed since it began, shortly before it ended.
     fn ends_with_change(&self, changes: &Changes, now: UnixMillis) -> bool {
         let problem = &self.incident.problem;

@@ -141,16 +141,23 @@ pub(super) fn judge(
             && !rejects_end_user(state, &gateways, key)
     };
     let (mut found, mut first_failures) = (FailingFlows::default(), BTreeMap::new());
+    // The failures before a slot in which all calls succeeded belong to an earlier incident.
+    let mut were_healthy = BTreeSet::new();
     for (age, flows) in (0..).zip(slots.iter().rev()) {
-        for (key, sums) in flows.iter().filter(|(_, sums)| **sums != Sums::default()) {
+        let used = flows.iter().filter(|(_, sums)| **sums != Sums::default());
+        for (key, sums) in used.clone() {
             let edge = || (key.src.clone(), key.dst.clone());
             found.active.extend((age < 2).then(edge));
             if failed(key, sums) > 0 && counts(key) {
-                first_failures.insert((key.src.as_str(), key.dst.as_str()), age);
+                let ends = (key.src.as_str(), key.dst.as_str());
+                first_failures.extend((!were_healthy.contains(&ends)).then_some((ends, age)));
                 let is_rejected = matches!(key.outcome(), Outcome::Denied | Outcome::Limited);
                 found.denied.extend(is_rejected.then(edge));
             }
         }
+        let called = used.filter(|(_, sums)| sums.calls > 0);
+        let edges = called.map(|(key, _)| (key.src.as_str(), key.dst.as_str()));
+        were_healthy.extend(edges.filter(|it| first_failures.get(it).is_some_and(|at| *at < age)));
     }
     let mut primaries = BTreeMap::<&str, Vec<&str>>::new();
     for service in state.policy.services.keys() {

@@ -126,7 +126,7 @@ fn of_gone_node(state: &MeshState, name: &NodeName) -> Option<String> {
 }
 
 /// Describes any revocation that cuts the node `name` off from the servers.
-fn of_node(state: &MeshState, name: &NodeName) -> Option<String> {
+pub(super) fn of_node(state: &MeshState, name: &NodeName) -> Option<String> {
     let node = state.nodes.get(name)?;
     let own = || {
         let entry = find(state, Revoked::Key(node.key))

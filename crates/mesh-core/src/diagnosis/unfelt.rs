@@ -1,10 +1,12 @@
-//! The incidents that no caller feels: callers that have fallen silent, and units that keep dying.
+//! The incidents that need no symptom of a callee: callers that have fallen silent, links that lose
+//! packets, and units that keep dying.
 
+use std::cmp::{Reverse, min_by_key};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::causes::{Observed, is_of_host};
+use super::causes::{Observed, is_of, is_of_host};
 use super::changes::Changes;
-use super::{ProblemKind, context, headline};
+use super::{ProblemKind, context, headline, list};
 use crate::api::{Affected, Incident, TrafficProblem};
 use crate::evidence::{Change, Fact, FactKind, Symptom};
 use crate::name::{NodeName, ServiceName};
@@ -13,6 +15,9 @@ use crate::time::UnixMillis;
 
 /// Silence within this time of the loss of an agent, or of another outage, is related to it.
 const RELATED_MS: u64 = 45_000;
+/// A link that retransmits this share for this long delays calls, even if too few for a symptom.
+const LOSS_PERCENT: u64 = 8;
+const LOSS_MS: u64 = 30_000;
 
 /// Reports the callers that have fallen silent, unless one of `incidents` is the reason.
 pub(super) fn silences(
@@ -72,6 +77,44 @@ fn lost_host<'a>(
     let is_planned =
         state.nodes.get(*node)?.drained.is_some() || state.groups().group_of(node).is_some();
     (!is_planned && is_near(*at)).then_some(*node)
+}
+
+/// Returns a warning for each link that loses many packets, unless one of its ends is known to be
+/// down or is the cause of one of `incidents`.
+pub(super) fn lossy_paths(
+    observed: Observed<'_>, problems: &[TrafficProblem], incidents: &[Incident],
+) -> Vec<Incident> {
+    let Observed { state, symptoms, now, .. } = observed;
+    let lost = context::lost_hosts(observed);
+    let is_explained = |node: &NodeName| {
+        let unreachable = problems.iter().filter(|it| is_of(it, &[ProblemKind::UnreachableHost]));
+        let mut known = incidents.iter().map(|it| &it.problem).chain(unreachable);
+        lost.contains_key(node)
+            || state.nodes.get(node).is_none_or(|it| it.drained.is_some())
+            || known.any(|problem| is_of_host(problem, node))
+    };
+    let lossy = Vec::from_iter(symptoms.facts.iter().filter_map(|fact| {
+        let FactKind::Retransmissions(peer) = &fact.kind else { return None };
+        let is_lasting = fact.value >= LOSS_PERCENT && now.since(fact.since) >= LOSS_MS;
+        (is_lasting && !is_explained(&fact.node) && !is_explained(peer)).then_some((fact, peer))
+    }));
+    let mut others = BTreeMap::<&NodeName, BTreeSet<&NodeName>>::new();
+    for (Fact { node, .. }, peer) in &lossy {
+        others.entry(node).or_default().insert(peer);
+        others.entry(peer).or_default().insert(node);
+    }
+    let warning = |(fact, peer): (&Fact, &NodeName)| {
+        // All bad links of one host are one incident.
+        let node = min_by_key(&fact.node, peer, |it| (Reverse(others[it].len()), *it));
+        let (ends, reason) = (list(&others[node], ", "), fact.describe(now));
+        let message = format!("packets are lost between {node} and {ends}: {reason}");
+        let problem =
+            ProblemKind::SlowResponses.problem(message, remedy::check_path(&fact.node, peer));
+        let problem =
+            TrafficProblem { node: Some(node.clone()), since: Some(fact.since), ..problem };
+        Incident { is_observed: true, may_return: true, is_delay: true, ..Incident::new(problem) }
+    };
+    lossy.iter().copied().map(warning).collect()
 }
 
 /// Returns a warning for each service that is killed for memory again and again, unless it has an

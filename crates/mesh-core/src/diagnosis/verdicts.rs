@@ -72,9 +72,12 @@ pub(super) fn problem(
         }
         Candidate::Caller(caller) => {
             service = caller.parse().ok();
-            let message = format!(
-                "service {caller} is the likely cause of {harm} in {names}: only its calls {suffer}"
-            );
+            let reason = match cause.change {
+                Some(_) => "they began with its release".to_owned(),
+                None => format!("only its calls {suffer}"),
+            };
+            let message =
+                format!("service {caller} is the likely cause of {harm} in {names}: {reason}");
             (message, remedy::compare_requests(caller, victim))
         }
     };

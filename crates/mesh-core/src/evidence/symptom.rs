@@ -118,6 +118,13 @@ impl Symptom {
         matches!(self.change, Change::Outcomes { share, .. } if share > 0.5)
     }
 
+    /// Returns whether the replies are late, or so late that callers give up.
+    pub(crate) fn is_delay(&self) -> bool {
+        use AttemptOutcome::{Abandoned, Backlogged};
+        matches!(self.change, Change::Slow { .. } | Change::Stuck { .. })
+            || matches!(self.outcome(), Some(Abandoned | Backlogged))
+    }
+
     /// Returns whether the application responds with errors, which no network can make it do.
     pub(crate) fn is_error_response(&self) -> bool {
         use AttemptOutcome::{ClientError, GrpcStatus, ServerError};

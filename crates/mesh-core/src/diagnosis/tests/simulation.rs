@@ -417,3 +417,65 @@ fn host_without_a_measured_fault_is_not_named_alone_for_two_services() {
     }
     assert!(named > 0);
 }
+
+/// Returns the incidents after `slots`, of which each is diagnosed.
+fn watch(fleet: &mut Fleet, slots: u64) -> Vec<Incident> {
+    (0..slots).fold(Vec::new(), |_, _| {
+        fleet.step();
+        fleet.incidents()
+    })
+}
+
+/// Returns fleets with a past, each with a service that has only one caller, and that caller.
+fn fleets_with_a_pair() -> impl Iterator<Item = (Fleet, usize, usize)> {
+    (1..=8).filter_map(|seed| {
+        let mut fleet = Fleet::new(seed, 8);
+        let is_single = |at: usize| fleet.services[at].instances.len() == 1;
+        let (callee, caller) = (0..8).find_map(|at| match *fleet.callers(at) {
+            [(caller, edge)] if is_single(at) && fleet.services[caller].visitors == 0.0 => {
+                fleet.services[caller].edges[edge].is_needed.then_some((at, caller))
+            }
+            _ => None,
+        })?;
+        (0..2 * MINUTE).for_each(|_| fleet.step());
+        Some((fleet, callee, caller))
+    })
+}
+
+#[test]
+fn slow_service_is_named_before_its_only_caller_that_has_a_release() {
+    let check = |(mut fleet, callee, caller): (Fleet, usize, usize)| {
+        fleet.release(caller, true);
+        inject(&mut fleet, Fault::Slowness, callee).unwrap();
+        let first = &watch(&mut fleet, MINUTE)[0];
+        assert_eq!(subject(first), service_name(callee), "{first:?}");
+        assert!(text(first).contains(&format!("if the cause is s{caller},")), "{first:?}");
+    };
+    assert!(fleets_with_a_pair().map(check).count() > 1);
+}
+
+#[test]
+fn delays_after_errors_are_another_incident() {
+    let (mut fleet, service) = fleet_with(Fault::Refusals, |_| {});
+    assert_eq!(watch(&mut fleet, MINUTE)[0].severity, Severity::Outage);
+    fleet.services[service].instances.iter_mut().for_each(|it| it.defect = Defect::default());
+    watch(&mut fleet, MINUTE);
+    let began = fleet.now();
+    inject(&mut fleet, Fault::Slowness, service).unwrap();
+    let [incident] = &*watch(&mut fleet, MINUTE) else { panic!() };
+    assert!(incident.severity == Severity::Warning && incident.problem.since >= Some(began));
+}
+
+#[test]
+fn loss_that_delays_few_calls_is_one_warning() {
+    let (mut fleet, _) = fleet_with(Fault::LossyPath, |fleet| {
+        fleet.hosts.iter_mut().for_each(|host| host.has_readings = true);
+    });
+    fleet.delayed_by_loss = 0.05;
+    let [incident] = &*watch(&mut fleet, MINUTE) else { panic!() };
+    let [a, b] = fleet.lossy[0];
+    let start = format!("packets are lost between h{} and h{}: ", a.min(b), a.max(b));
+    assert!(text(incident).starts_with(&start), "{incident:?}");
+    fleet.lossy.clear();
+    assert_eq!(watch(&mut fleet, 3 * MINUTE), []);
+}

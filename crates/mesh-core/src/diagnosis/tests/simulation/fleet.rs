@@ -88,6 +88,8 @@ pub(super) struct Fleet {
     pub(super) hosts: Vec<Host>,
     /// The pairs of hosts between which packets are lost.
     pub(super) lossy: Vec<[usize; 2]>,
+    /// The share of the calls between those that wait for a retransmission.
+    pub(super) delayed_by_loss: f64,
     /// What multiplies the visitors.
     pub(super) load: f64,
     pub(super) slot: u64,
@@ -162,6 +164,7 @@ impl Fleet {
             random,
             services,
             lossy: Vec::new(),
+            delayed_by_loss: 0.7,
             load: 1.0,
             slot: 0,
             monitor: Monitor::default(),
@@ -330,7 +333,7 @@ impl Fleet {
             if self.random.unit() < defect.share {
                 outcome = outcome.or(defect.outcome);
             }
-            if self.is_lossy(from, host) && self.random.unit() < 0.7 {
+            if self.is_lossy(from, host) && self.random.unit() < self.delayed_by_loss {
                 us += self.random.between(3e5, 1.5e6);
             }
             if us > timeout_us {
