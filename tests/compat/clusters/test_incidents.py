@@ -254,7 +254,10 @@ CATALOG = [
         behave(*LEDGERS, "search", delay=1.5),
         {"ledger": r"^host h\d+ is the cause of delays in ledger-N, search-N"},
         "ledger-N|search-N",
-        lambda shop: shop.move("search", beside="ledger"),
+        both(
+            lambda shop: shop.move("search", beside="ledger"),
+            behave("customers", requests=["GET /search", "GET /items/{}"], rate=6),
+        ),
     ),
     Incident(
         "cut off from the database",

@@ -126,10 +126,15 @@ class Shop:
         self.hosts[role] = self.hosts[beside]
         self.declare(role)
         self.start(role)
+        # Calls that fail at first would keep the servers from learning what is usual.
+        is_up = re.compile(rf"\b{self.hosts[role].name}\b.*\bhealthy").search
+        show = ("service", "show", self.name(role))
+        self.mesh.processes.wait_until("it is up", lambda: is_up(self.mesh.mesh(*show).stdout))
 
     def open(self):
         site = {"calls": {"/": "127.0.0.1:8080"}, "host": f"shop-{self.number}.test"}
-        self.start("customers", requests=REQUESTS, rate=5, timeout=8, **site)
+        usual = {"requests": REQUESTS, "rate": 5, "timeout": 8, **site}
+        self.start("customers", **usual | self._settings.get("customers", {}))
 
     def add_worker(self):
         """Adds a host whose only service has no port, and calls orders."""
