@@ -268,7 +268,7 @@ CATALOG = [
         "lossy path",
         lambda shop: drop_packets(shop, "numgen random mod 100 < 35"),
         {"ledger": r"between h\d+ and h\d+.*retransmits"},
-        "link",
+        r"[1-9]\d*% packet loss",
     ),
 ]
 
@@ -276,6 +276,8 @@ CATALOG = [
 def run_remedy(shop, fix):
     """Returns what the `mesh` commands in `fix` print."""
     output = ""
+    for command in re.findall("`(ping .*?)`", fix):
+        output += shop.hosts["payments"].run(*command.split(), user=0, check=False).stdout
     for command in re.findall("`mesh (.*?)`", fix):
         if command.startswith("doctor"):
             host = shop.hosts["payments"]

@@ -42,6 +42,9 @@ pub struct Incident {
     /// Whether calls are late. Otherwise they fail, or nothing is known about them.
     #[serde(skip)]
     pub(crate) is_delay: bool,
+    /// If the cause is a path, the end that the problem does not name.
+    #[serde(skip)]
+    pub(crate) other_end: Option<crate::name::NodeName>,
 }
 
 /// A service or a site that suffers from an incident.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::causes::Observed;
 use super::chains::may_be_passed_on;
 use super::changes::{Changes, RecentChange, Risk, Target};
-use super::context::{hosts_of, lost_hosts};
+use super::context::{hosts_of, lost_hosts, unreachable_from};
 use super::explanations::Trouble;
 use super::locations::Locations;
 use crate::evidence::{AttemptOutcome, Call, Change, Fact, FactKind, Symptom};
@@ -309,8 +309,13 @@ impl<'a> Evidence<'a> {
             let healthy =
                 |from, to| self.observed.symptoms.places.healthy(Some(from), Some(to)).all;
             let is_of_path = |it: &Fact| it.kind.peer().is_some_and(|to| is_on_path(&it.node, to));
-            let explanation = Explanation::new(Candidate::Path(a, b), PLACE)
-                .with_fact(self.facts(is_of_path).next(), trouble);
+            let fact = self.facts(is_of_path).next();
+            // A link that has been closed retransmits nothing.
+            let is_cut = |from, to| unreachable_from(self.observed, &[from].into()).contains(to);
+            let cost =
+                PLACE - if fact.is_none() && (is_cut(a, b) || is_cut(b, a)) { FACT } else { 0.0 };
+            let explanation =
+                Explanation::new(Candidate::Path(a, b), cost).with_fact(fact, trouble);
             let Some(misfit) = misfit else {
                 return lossy.contains(&(a, b)).then_some((explanation, PARTLY_THERE));
             };

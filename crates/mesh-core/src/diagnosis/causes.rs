@@ -146,6 +146,7 @@ impl Incident {
             affected,
             may_return: false,
             is_delay: false,
+            other_end: None,
         }
     }
 }
@@ -371,6 +372,9 @@ impl<'a> Inquiry<'a> {
             root.outcome() != Some(AttemptOutcome::NoEndpoint) && may_be_passed_on(root);
         incident.may_return = !is_stated && is_by_application;
         incident.is_delay = root.is_delay();
+        if let Candidate::Path(_, other) = cause.candidate {
+            incident.other_end = Some(other.clone());
+        }
         if is_own && !matches!(cause.candidate, Candidate::LostHost(_)) {
             let instance = root.instance.clone().filter(|_| is_direct && !is_stated);
             incident.instance = instance.map(|(_, id)| id);

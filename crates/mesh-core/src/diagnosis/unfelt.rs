@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::causes::{Observed, is_of, is_of_host};
 use super::changes::Changes;
-use super::{ProblemKind, context, headline, list};
+use super::{ProblemKind, context, headline, list, verdicts};
 use crate::api::{Affected, Incident, TrafficProblem};
 use crate::evidence::{Change, Fact, FactKind, Symptom};
 use crate::name::{NodeName, ServiceName};
@@ -108,11 +108,13 @@ pub(super) fn lossy_paths(
         let node = min_by_key(&fact.node, peer, |it| (Reverse(others[it].len()), *it));
         let (ends, reason) = (list(&others[node], ", "), fact.describe(now));
         let message = format!("packets are lost between {node} and {ends}: {reason}");
-        let problem =
-            ProblemKind::SlowResponses.problem(message, remedy::check_path(&fact.node, peer));
+        let problem = ProblemKind::SlowResponses
+            .problem(message, verdicts::check_path(observed, &fact.node, peer));
         let problem =
             TrafficProblem { node: Some(node.clone()), since: Some(fact.since), ..problem };
-        Incident { is_observed: true, may_return: true, is_delay: true, ..Incident::new(problem) }
+        let other_end = others[node].first().map(|it| (*it).clone());
+        let incident = Incident { is_observed: true, other_end, ..Incident::new(problem) };
+        Incident { may_return: true, is_delay: true, ..incident }
     };
     lossy.iter().copied().map(warning).collect()
 }

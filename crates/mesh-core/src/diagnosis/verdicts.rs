@@ -9,8 +9,8 @@ use super::explanations::{Trouble, Verdict};
 use super::{ProblemKind, headline, list};
 use crate::api::TrafficProblem;
 use crate::evidence::{Change, Symptom};
-use crate::name::ServiceName;
-use crate::remedy;
+use crate::name::{NodeName, ServiceName};
+use crate::remedy::{self, Remedy};
 
 /// The suspects that are named.
 const SUSPECTS_MAX: usize = 3;
@@ -44,13 +44,14 @@ pub(super) fn problem(
             (message, remedy::check_host(host, victim))
         }
         Candidate::Path(a, b) => {
-            let (from, to) =
-                if hosts_of(observed.state, victim).contains(a) { (b, a) } else { (a, b) };
+            let is_to_a = || hosts_of(observed.state, victim).contains(a);
+            let is_to_a = cause.fact.map_or_else(is_to_a, |fact| fact.node == *b);
+            let (from, to) = if is_to_a { (b, a) } else { (a, b) };
             // The identity of the incident must not depend on which victim is the clearest.
             node = Some(a);
             let reason = reason("the other calls are healthy");
             let message = format!("calls to {names} {suffer} between {from} and {to}: {reason}");
-            (message, remedy::check_path(from, to))
+            (message, check_path(observed, from, to))
         }
         Candidate::StarvedHosts => {
             node = cause.fact.map(|fact| &fact.node);
@@ -82,6 +83,12 @@ pub(super) fn problem(
         }
     };
     Some(TrafficProblem { service, node: node.cloned(), ..kind.problem(message, fix) })
+}
+
+/// Returns how to test the network between two hosts.
+pub(super) fn check_path(observed: Observed<'_>, from: &NodeName, to: &NodeName) -> Remedy {
+    let address = observed.state.nodes.get(to).map(|node| node.address.to_string());
+    remedy::check_path(from, to, address.unwrap_or_else(|| to.to_string()))
 }
 
 /// Returns the end of the headline that names the suspects of `verdict`, and a line for each.
