@@ -39,6 +39,17 @@ impl Clock {
         Some(clock)
     }
 
+    /// Returns a second clock, which only the processes on `host` follow.
+    ///
+    /// # Panics
+    /// If its file cannot be created.
+    pub fn split(&self, net: &mut Net, host: &str) -> Self {
+        let clock = Self { home: tempfile::tempdir().expect("temporary directory"), ..*self };
+        clock.write();
+        net.set_env_of(host, "FAKETIME_TIMESTAMP_FILE", crate::cluster::path(&clock.file()));
+        clock
+    }
+
     /// Advances the clock.
     ///
     /// # Panics

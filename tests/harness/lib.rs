@@ -9,6 +9,7 @@ pub mod backends;
 pub mod clock;
 pub mod cluster;
 pub mod collector;
+pub mod cpu_limit;
 pub mod faulty_apps;
 pub mod files;
 pub mod http;

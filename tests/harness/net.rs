@@ -89,6 +89,13 @@ impl Net {
         }
     }
 
+    /// Like `set_env`, for the host `on` alone.
+    pub fn set_env_of(&mut self, on: &str, name: &str, value: &str) {
+        for host in self.hosts.iter_mut().filter(|host| host.name == on) {
+            host.env.push((name.to_owned(), value.to_owned()));
+        }
+    }
+
     /// Returns a command that runs in the bridge's namespace, which all traffic between hosts
     /// crosses.
     pub fn on_switch(&self, program: &str) -> Command {

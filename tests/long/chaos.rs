@@ -17,7 +17,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use self::kv::KvClients;
-use self::plan::{BACKS, Plan, SMALL_DISK, Step};
+use self::plan::{BACKS, HOSTS, Plan, SMALL_DISK, Step};
 use self::sign_on::SignOn;
 use self::writers::{Ledger, Writers, policy_ids};
 use super::Outcome;
@@ -25,6 +25,7 @@ use super::args::Args;
 use super::outage_windows::Windows;
 use super::traffic::Traffic;
 use super::world::{self, World};
+use crate::clock::Clock;
 use crate::{Needs, within};
 
 /// The requirements of `run`, in addition to `world::NEEDS`.
@@ -58,14 +59,17 @@ pub enum Faults {
     All,
     /// Only the leader is killed.
     Leader,
+    /// The accidents of virtual machines: reverted snapshots, pauses and clocks that jump.
+    Machines,
 }
 
 impl Faults {
-    const BY_NAME: [(&str, Self); 4] = [
+    const BY_NAME: [(&str, Self); 5] = [
         ("none", Self::None),
         ("plain", Self::Plain),
         ("all", Self::All),
         ("leader", Self::Leader),
+        ("machines", Self::Machines),
     ];
 
     /// Returns how long a client waits between its operations, if it waits `usual` during faults.
@@ -86,7 +90,7 @@ pub fn from_args(args: &mut Args) -> Result<Box<dyn Fn() -> Outcome>, String> {
     }
     let name = args.text("faults", "plain");
     let Some((_, faults)) = Faults::BY_NAME.into_iter().find(|(known, _)| *known == name) else {
-        return Err(format!("--faults {name:?}: none, plain, all or leader"));
+        return Err(format!("--faults {name:?}: none, plain, all, leader or machines"));
     };
     let options = Options {
         length: Duration::from_secs(minutes * 60),
@@ -117,8 +121,8 @@ pub fn run(options: &Options) -> Outcome {
     match options.faults {
         Faults::None => under_load(options, |_| {}),
         Faults::Leader => leader_failover::run(options),
-        Faults::Plain | Faults::All => under_load(options, |chaos| {
-            for step in Plan::new(options.seed, options.longest, options.faults == Faults::All) {
+        Faults::Plain | Faults::All | Faults::Machines => under_load(options, |chaos| {
+            for step in Plan::new(options.seed, options.longest, options.faults) {
                 if chaos.world.elapsed() >= options.length {
                     break;
                 }
@@ -132,7 +136,13 @@ pub fn run(options: &Options) -> Outcome {
 fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     let mut net = world::net(&BACKS);
     net.set_env("MESHD_CHECKPOINT_EVERY", "100");
+    let shared = (options.faults == Faults::Machines)
+        .then(|| Clock::install(&mut net).expect("libfaketime"));
+    let of_hosts =
+        shared.iter().flat_map(|shared| HOSTS.map(|host| (host, shared.split(&mut net, host))));
+    let clocks = of_hosts.collect();
     let mut world = World::start(net, &BACKS, Some(SMALL_DISK));
+    world.clocks = clocks;
     let kv_clients = KvClients::start(&mut world, options.faults.pause(kv::PAUSE));
     let sign_on = SignOn::start(&world, options.faults.pause(Duration::from_secs(2)));
     let traffic = Traffic::start(&world.front(), options.rate, world.began());

@@ -14,15 +14,15 @@ use mesh_tests::long::{Outcome, chaos, churn, flood, idle, scale, soak, world, w
 use mesh_tests::{Needs, has};
 
 const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N] [--out FILE]
-       mesh-long chaos [--minutes N] [--rate N] [--seed N] [--faults none|plain|all|leader]
+       mesh-long chaos [--minutes N] [--rate N] [--seed N] [--faults none|plain|all|leader|machines]
                        [--calls N] [--out FILE]
        mesh-long churn [--minutes N] [--rate N] [--reused N] [--out FILE]
        mesh-long flood [--calls N] [--out FILE]
        mesh-long idle  [--http N] [--tcp N] [--seconds N] [--rounds N] [--out FILE]
        mesh-long scale [--agents N] [--services N] [--instances-per-service N] [--servers N]
                        [--rounds N] [--minutes N] [--away SECONDS] [--idle SECONDS] [--rates N,N]
-                       [--phases idle,policy,endpoints,rates,flap,slow,streams,leader,servers,agree]
-                       [--out FILE]
+                       [--phases idle,reports,policy,endpoints,rates,flap,slow,streams,overload,leader,
+                       servers,agree] [--server-cpu PERCENT] [--out FILE]
        mesh-long writes [--rounds N] [--seconds N] [--writes N] [--turn-ms N] [--clients N,N] [--out FILE]";
 
 fn main() -> ExitCode {

@@ -47,6 +47,8 @@ pub struct Options {
     pub limit: Duration,
     /// The endpoint change rates to test, in changes per second.
     pub rates: Vec<usize>,
+    /// The part of a core that each server has during the overload, or 0 to skip that phase.
+    pub server_cores: f64,
     /// The phases to run once all agents have joined.
     pub phases: BTreeSet<Phase>,
 }
@@ -57,6 +59,8 @@ pub struct Options {
 pub enum Phase {
     /// Only heartbeats are sent.
     Idle,
+    /// Each agent reports the traffic of a busy host.
+    Reports,
     /// Policy changes.
     Policy,
     /// One endpoint changes at a time.
@@ -69,6 +73,8 @@ pub enum Phase {
     Slow,
     /// All agents lose their streams. From this phase on, streams are expected to close.
     Streams,
+    /// The servers get five times the reports that they can serve with `Options::server_cores`.
+    Overload,
     /// The leader is killed.
     Leader,
     /// All servers are killed.
@@ -79,14 +85,16 @@ pub enum Phase {
 
 impl Phase {
     /// All phases.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Idle,
+        Self::Reports,
         Self::Policy,
         Self::Endpoints,
         Self::Rates,
         Self::Flap,
         Self::Slow,
         Self::Streams,
+        Self::Overload,
         Self::Leader,
         Self::Servers,
         Self::Agree,
@@ -111,7 +119,7 @@ impl Options {
     /// Fails on an invalid or out-of-range value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
         let agents = within("agents", args.number("agents", 100)?, 1, 20_000)?;
-        let services = within("services", args.number("services", 20)?, 1, 1_000)?;
+        let services = within("services", args.number("services", 20)?, 1, 2_000)?;
         let services = services.min(agents);
         // By default each agent has one instance.
         let least = agents.div_ceil(services);
@@ -125,13 +133,27 @@ impl Options {
         let idle = within("idle", args.number("idle", (minutes * 3).min(30))?, 1, 3_600)?;
         let idle = Duration::from_secs(idle as u64);
         let away = Duration::from_secs(args.number("away", 0)?);
+        let server_cores =
+            within("server-cpu", args.number("server-cpu", 0)?, 0, 100)? as f64 / 100.0;
         let rates = args.text("rates", "10,50,200");
         let rates = rates.split(',').map(rate).collect::<Result<_, _>>()?;
         let phases = match args.text("phases", "all").as_str() {
             "all" => BTreeSet::from(Phase::ALL),
             names => names.split(',').map(phase).collect::<Result<_, _>>()?,
         };
-        Ok(Self { agents, services, instances, servers, rounds, idle, away, limit, rates, phases })
+        Ok(Self {
+            agents,
+            services,
+            instances,
+            servers,
+            rounds,
+            idle,
+            away,
+            limit,
+            rates,
+            server_cores,
+            phases,
+        })
     }
 }
 

@@ -76,6 +76,8 @@ pub struct World {
     pub mesh: Mesh,
     /// The small file system that holds one server's data, if the test fills it.
     pub disk: Option<Tmpfs>,
+    /// The clock of each host, if the test sets them.
+    pub clocks: Vec<(&'static str, crate::clock::Clock)>,
     began: Instant,
 }
 
@@ -96,7 +98,8 @@ impl World {
         for name in SERVERS {
             mesh.add_server(name);
         }
-        let mut world = Self { backends: Vec::new(), mesh, disk, began: Instant::now() };
+        let mut world =
+            Self { backends: Vec::new(), mesh, disk, clocks: Vec::new(), began: Instant::now() };
         for back in backs {
             for instance in ["orders-1", "orders-2", "cache-1"] {
                 let host = (*back).to_owned();

@@ -1,6 +1,8 @@
 //! Injects faults and repairs them.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -8,7 +10,7 @@ use rustix::process::Signal;
 use super::plan::{Fault, SMALL_DISK, Server, WIPED};
 use crate::cluster::path;
 use crate::long::outage_windows::Windows;
-use crate::long::world::{FRONT, World};
+use crate::long::world::{FRONT, SERVERS, World};
 use crate::process::{Process, output};
 use crate::tmpfs::Tmpfs;
 use crate::within;
@@ -56,6 +58,17 @@ pub(super) fn begin(world: &mut World, fault: Fault) -> ActiveFault {
             let data = world.mesh.server(WIPED).dir.join("data");
             std::fs::remove_dir_all(data).expect("the disk of a server that is dead");
         }
+        Fault::RevertServer => {
+            // The leader may hold the only other copy of an entry that a majority has accepted.
+            let leader = world.leader();
+            let name = SERVERS.into_iter().find(|name| leader.as_deref() != Some(name));
+            let server = world.mesh.server(name.expect("a follower"));
+            signal(&server.process, Signal::STOP);
+            copy_folder(&server.dir.join("data"), &server.dir.join("snapshot"));
+            signal(&server.process, Signal::CONT);
+            servers.extend(name.map(str::to_owned));
+        }
+        Fault::JumpClock { host, seconds } => set_clocks(world, *host, *seconds),
         Fault::FillDisk => world.disk.iter().for_each(Tmpfs::fill),
         Fault::BadLink { host, delay_ms, loss_permille } => {
             if !world.mesh.net.worsen(host, *delay_ms, *loss_permille) {
@@ -88,6 +101,13 @@ impl ActiveFault {
                 self.servers.iter().for_each(|name| world.mesh.net.link(name, true));
             }
             Fault::WipeServer => return rejoin_wiped_server(world),
+            Fault::RevertServer => servers.for_each(|name| {
+                let server = world.mesh.server_mut(name);
+                server.kill();
+                copy_folder(&server.dir.join("snapshot"), &server.dir.join("data"));
+                server.start();
+            }),
+            Fault::JumpClock { host, .. } => set_clocks(world, *host, 0),
             Fault::FillDisk => return self.free_disk(world),
             Fault::BadLink { host, .. } => world.mesh.net.repair(host),
             Fault::KillAgent(host) => {
@@ -142,8 +162,14 @@ impl ActiveFault {
             | Fault::CutServer(_)
             | Fault::PartServer { .. }
             | Fault::WipeServer
+            | Fault::RevertServer
             | Fault::FillDisk
             | Fault::BadLink { .. } => return,
+            // The other servers outvote one that has a wrong clock.
+            Fault::JumpClock { host: Some(host), .. } if SERVERS.contains(host) => return,
+            Fault::JumpClock { .. } => {
+                return windows.add(self.from, now + CLOCK_GRACE, self.fault.to_string());
+            }
             // All client traffic goes through this agent.
             Fault::KillAgent(FRONT) => repair_start,
             Fault::KillAgent(_) | Fault::PauseAgent(_) | Fault::CutAgent(_) if alone => LEASE_GRACE,
@@ -181,6 +207,19 @@ fn rejoin_wiped_server(world: &mut World) -> Vec<String> {
     let ran = output(join, READY);
     world.mesh.server_mut(WIPED).start();
     if ran.code == Some(0) { Vec::new() } else { vec![format!("{WIPED} does not join: {ran:?}")] }
+}
+
+/// Replaces the folder `to` with a copy of `from`.
+fn copy_folder(from: &Path, to: &Path) {
+    let _absent = std::fs::remove_dir_all(to);
+    let mut copy = Command::new("cp");
+    copy.arg("-aT").args([from, to]);
+    output(copy, READY).good();
+}
+
+fn set_clocks(world: &World, host: Option<&str>, seconds: i64) {
+    let wanted = world.clocks.iter().filter(|(name, _)| host.is_none_or(|host| host == *name));
+    wanted.for_each(|(_, clock)| clock.jump(seconds));
 }
 
 fn name_of(world: &World, server: Server) -> String {
@@ -230,5 +269,7 @@ pub(super) const CHECK_GRACE: Duration = Duration::from_secs(8);
 /// The grace period for a dead host, which is detected when its 10 s lease expires. Its last
 /// heartbeat may be 3 s old.
 pub(super) const LEASE_GRACE: Duration = Duration::from_secs(20);
+/// The grace period after a clock is corrected, in which certificates are replaced.
+const CLOCK_GRACE: Duration = Duration::from_secs(30);
 /// The grace period after a repair.
 pub(super) const REPAIR_GRACE: Duration = Duration::from_secs(5);

@@ -22,7 +22,7 @@ const TRY_EVERY: Duration = Duration::from_millis(20);
 pub(super) fn run(options: &Options) -> Outcome {
     let mut times = Vec::new();
     let mut outcome = under_load(options, |chaos| {
-        let mut plan = Plan::new(options.seed, options.longest, false);
+        let mut plan = Plan::new(options.seed, options.longest, options.faults);
         let end = Instant::now() + options.length;
         while Instant::now() < end {
             let next = Instant::now() + plan.leader_kill_interval();

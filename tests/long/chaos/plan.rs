@@ -4,10 +4,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::Faults;
 use crate::long::world::{FRONT, SERVERS};
 
 /// The hosts of the applications.
 pub(super) const BACKS: [&str; 2] = ["back-1", "back-2"];
+pub(super) const HOSTS: [&str; 6] = [SERVERS[0], SERVERS[1], SERVERS[2], FRONT, BACKS[0], BACKS[1]];
+/// Ten minutes, 13 hours, a week, seven months and a year.
+const JUMPS: [i64; 5] = [600, 46_800, 604_800, 18_400_000, 31_536_000];
 
 /// A fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +27,10 @@ pub(super) enum Fault {
     PartServer { from: Server, to: Server, one_way: bool },
     /// The disk of `WIPED` is lost. The server rejoins with a token under a new id.
     WipeServer,
+    /// A follower is put back to a snapshot of its disk from the start of the fault.
+    RevertServer,
+    /// The clock of one host, or of all, is wrong by this many seconds.
+    JumpClock { host: Option<&'static str>, seconds: i64 },
     /// The disk of `SMALL_DISK` is full.
     FillDisk,
     /// A host's link has delay and packet loss.
@@ -65,14 +73,13 @@ pub(super) struct Step {
 pub(super) struct Plan {
     rng: u64,
     longest: Duration,
-    shapes: bool,
+    faults: Faults,
 }
 
 impl Plan {
-    /// Creates the plan for `seed`, with no fault longer than `longest`. `shapes` adds lost disks
-    /// and one-way or two-way partitions between two servers.
-    pub(super) fn new(seed: u64, longest: Duration, shapes: bool) -> Self {
-        Self { rng: seed, longest, shapes }
+    /// Creates the plan for `seed`, with no fault longer than `longest`.
+    pub(super) fn new(seed: u64, longest: Duration, faults: Faults) -> Self {
+        Self { rng: seed, longest, faults }
     }
 
     /// Returns the time between two kills in the leader-only test.
@@ -102,7 +109,7 @@ impl Plan {
 
     /// Picks a control plane fault, which must not affect traffic.
     fn control_plane_fault(&mut self) -> Fault {
-        if self.shapes && self.draw(2) == 0 {
+        if self.faults == Faults::All && self.draw(2) == 0 {
             return match self.draw(5) {
                 0 => Fault::WipeServer,
                 way => {
@@ -120,6 +127,20 @@ impl Plan {
             7 => Fault::FillDisk,
             _ => self.bad_link(&SERVERS, 150, 50),
         }
+    }
+
+    fn accident(&mut self) -> Step {
+        let (fault, lasts) = match self.draw(8) {
+            0 | 1 => (Fault::RevertServer, self.between(3_000, 10_000)),
+            2 => (Fault::PauseServer(self.server()), self.between(1_000, 15_000)),
+            3 => (Fault::PauseAgent(self.one_of(&BACKS)), self.between(1_000, 15_000)),
+            way => {
+                let seconds = self.one_of(&JUMPS) * self.one_of(&[1, -1]);
+                let host = (way < 6).then(|| self.one_of(&HOSTS));
+                (Fault::JumpClock { host, seconds }, self.between(15_000, 25_000))
+            }
+        };
+        Step { faults: vec![fault], lasts, rest: self.between(2_000, 5_000) }
     }
 
     /// Picks a data plane fault.
@@ -151,6 +172,9 @@ impl Iterator for Plan {
     type Item = Step;
 
     fn next(&mut self) -> Option<Step> {
+        if self.faults == Faults::Machines {
+            return Some(self.accident());
+        }
         let (faults, lasts) = match self.draw(20) {
             0..10 => (vec![self.control_plane_fault()], self.between(3_000, 15_000)),
             10..17 => (vec![self.data_plane_fault()], self.between(5_000, 35_000)),
@@ -172,6 +196,8 @@ impl Fault {
             Self::PauseServer(server) | Self::CutServer(server) => std::slice::from_ref(server),
             Self::PartServer { .. }
             | Self::WipeServer
+            | Self::RevertServer
+            | Self::JumpClock { .. }
             | Self::FillDisk
             | Self::BadLink { .. }
             | Self::KillAgent(_)
@@ -196,6 +222,10 @@ impl fmt::Display for Fault {
             }
             Self::PartServer { from, to, one_way: false } => write!(f, "partition {from} and {to}"),
             Self::WipeServer => write!(f, "wipe the disk of {WIPED}"),
+            Self::RevertServer => f.write_str("revert a follower"),
+            Self::JumpClock { host, seconds } => {
+                write!(f, "set the clock of {} off by {seconds:+} s", host.unwrap_or("every host"))
+            }
             Self::FillDisk => write!(f, "fill the disk of {SMALL_DISK}"),
             Self::BadLink { host, delay_ms, loss_permille } => {
                 write!(f, "bad link on {host}: {delay_ms} ms, {loss_permille} of 1000 lost")
@@ -227,7 +257,7 @@ mod tests {
 
     #[test]
     fn seed_determines_plan() {
-        let steps = |seed| Plan::new(seed, LONGEST, false).take(50).collect::<Vec<_>>();
+        let steps = |seed| Plan::new(seed, LONGEST, Faults::Plain).take(50).collect::<Vec<_>>();
         assert_eq!(steps(7), steps(7));
         assert_ne!(steps(7), steps(8));
     }
@@ -235,7 +265,7 @@ mod tests {
     #[test]
     fn plan_covers_every_fault_within_duration_limit() {
         let longest = Duration::from_secs(6);
-        let steps: Vec<Step> = Plan::new(1, longest, false).take(400).collect();
+        let steps: Vec<Step> = Plan::new(1, longest, Faults::Plain).take(400).collect();
         assert!(steps.iter().all(|step| step.lasts <= longest && step.rest <= longest));
         let faults = steps.iter().flat_map(|step| &step.faults);
         let kinds: BTreeSet<String> = faults
@@ -245,7 +275,7 @@ mod tests {
             assert!(kinds.contains(kind), "{kind} is not in {kinds:?}");
         }
         assert!(!kinds.iter().any(|kind| kind.starts_with("part") || kind.starts_with("wipe")));
-        let shapes = Plan::new(1, longest, true).take(400).flat_map(|step| step.faults);
+        let shapes = Plan::new(1, longest, Faults::All).take(400).flat_map(|step| step.faults);
         let shapes: BTreeSet<_> = shapes.map(|fault| fault.to_string()).collect();
         for kind in [
             "partition the leader and ctl-2",

@@ -2,11 +2,12 @@
 //! connections, but has no proxy and no disk.
 
 mod phase_hooks;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,7 @@ use mesh_net::token::JoinToken;
 use mesh_proxy::state::config_store::{ConfigStore, MeshBatch};
 use mesh_sys::sync::Unpoisoned;
 pub(super) use phase_hooks::PendingChange;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 /// The configuration of a simulated agent.
@@ -62,6 +63,10 @@ pub(super) struct Agent {
     stalled: watch::Sender<Option<ResourceKey>>,
     /// The number of local instances of its first service.
     instances: AtomicUsize,
+    flows_due: Notify,
+    /// The numbers of the last report of flows, and of the last that a server has taken.
+    flows_sent: AtomicU64,
+    flows_taken: AtomicU64,
     seen: Mutex<Observations>,
 }
 
@@ -101,6 +106,8 @@ pub(super) struct Observations {
     pub(super) delays: Vec<Duration>,
     /// The bytes that were waiting in a stream that it had stopped reading.
     pub(super) unread: Option<usize>,
+    /// The reports of exchanges that were shed, and those that were taken.
+    pub(super) reports: [usize; 2],
     leaves: BTreeMap<String, UnixMillis>,
 }
 
@@ -173,6 +180,9 @@ impl Agent {
             losses: watch::Sender::new(0),
             stalled: watch::Sender::new(None),
             instances: AtomicUsize::new(1),
+            flows_due: Notify::new(),
+            flows_sent: AtomicU64::new(0),
+            flows_taken: AtomicU64::new(0),
             seen: Mutex::new(Observations { leaves, ..Observations::default() }),
             plan,
         }))
@@ -271,6 +281,7 @@ impl Agent {
         let mut heartbeat = tokio::time::interval(Duration::from_millis(hello.heartbeat_ms));
         let (mut health, mut losses) = (self.health.subscribe(), self.losses.subscribe());
         let mut stalled = self.stalled.subscribe();
+        self.flows_taken.store(self.flows_sent.load(Ordering::Relaxed), Ordering::Relaxed);
         let registering = self.register();
         tokio::pin!(registering);
         let mut registered = false;
@@ -280,10 +291,12 @@ impl Agent {
             tokio::select! {
                 event = self.next(&mut session, &mut receiver) => match event? {
                     SessionEvent::Batch(batch) => self.apply(&sender, &batch).await?,
+                    SessionEvent::FlowsTaken(taken) => {
+                        self.flows_taken.fetch_max(taken.number, Ordering::Relaxed);
+                    }
                     SessionEvent::Servers(_)
                     | SessionEvent::Shares(_) | SessionEvent::Reply(_)
                     | SessionEvent::Left(_)
-                    | SessionEvent::FlowsTaken(_)
                     | SessionEvent::NodeRecord(_)
                     | SessionEvent::Drained(_) => {}
                     // Ignore queries. They time out for the requester.
@@ -297,6 +310,9 @@ impl Agent {
                     let beat = Heartbeat1 { applied, leaves, ..Heartbeat1::default() };
                     send(&sender, ToServer::Heartbeat(beat)).await?;
                 }
+                () = self.flows_due.notified() => if let Some(report) = self.flows() {
+                    send(&sender, ToServer::Flows(report)).await?;
+                },
                 Ok(()) = health.changed() => {
                     let health = *health.borrow_and_update();
                     let change = HealthChange { health, checks: BTreeMap::new() };

@@ -3,6 +3,7 @@
 mod changes;
 mod convergence;
 mod misbehaving_agents;
+mod overload;
 mod rates;
 mod reconnect_storms;
 
@@ -83,6 +84,9 @@ impl<'a> Phases<'a> {
     async fn run_phase(&mut self, phase: Phase) -> Result<(), String> {
         match phase {
             Phase::Idle => self.idle().await,
+            Phase::Reports => _ = self.reports().await,
+            Phase::Overload if self.options.server_cores == 0.0 => {}
+            Phase::Overload => self.overload(self.options.server_cores).await?,
             Phase::Policy => self.policy_changes().await?,
             Phase::Endpoints => self.endpoint_changes().await?,
             Phase::Rates => self.changes_at_rates().await?,

@@ -23,6 +23,7 @@ fn thirty_agents_get_every_change_and_reconnect() {
         away: Duration::ZERO,
         limit: Duration::from_secs(150),
         rates: vec![50, 200],
+        server_cores: 0.0,
         phases: Phase::ALL.into(),
     };
     let outcome = run(&options);

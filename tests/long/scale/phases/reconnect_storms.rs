@@ -48,7 +48,7 @@ impl Phases<'_> {
     }
 
     /// The servers' term.
-    fn term(&self) -> Option<u64> {
+    pub(super) fn term(&self) -> Option<u64> {
         self.mesh.json(&["status"])["status"]["term"].as_u64()
     }
 
@@ -136,7 +136,9 @@ impl Phases<'_> {
 
     /// Retries a policy change until it succeeds, and waits until every agent has it. Returns both
     /// times, measured from `killed`.
-    async fn until_in_sync(&mut self, killed: Instant) -> Result<(Duration, Duration), String> {
+    pub(super) async fn until_in_sync(
+        &mut self, killed: Instant,
+    ) -> Result<(Duration, Duration), String> {
         self.fleet.forget_acks();
         let end = self.deadline_within(CHANGE_MAX);
         let applied = loop {
