@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_core::api::{ApiKeyInfo, CreateKeyRequest, RevokeKeyRequest};
+use mesh_core::api::{ApiKeyExtras, ApiKeyInfo, CreateKeyRequest, Extended, RevokeKeyRequest};
+use mesh_core::api_routes::route;
 use mesh_core::name::{KeyName, KeySetName, ServiceName};
 use mesh_core::policy::Claims;
 use mesh_core::time::UnixMillis;
@@ -101,8 +102,11 @@ pub(crate) async fn run(context: &Context, command: KeyCommand) -> Result<(), Cl
     match command {
         KeyCommand::Create(args) => create(context, args).await,
         KeyCommand::List { set, service } => {
-            let mut keys = context.client()?.keys(service.as_ref()).await?;
-            keys.retain(|key| set.as_ref().is_none_or(|set| *set == key.set));
+            let (client, service) =
+                (context.client()?, service.map(|it| ("service", it.to_string())));
+            let mut keys =
+                client.route::<route::Keys>().query(service).send_extended(&()).await?.value;
+            keys.retain(|key| set.as_ref().is_none_or(|set| *set == key.body.set));
             context.output.show(&keys, || render(&keys, now()))
         }
         KeyCommand::Revoke(args) => revoke(context, args).await,
@@ -145,25 +149,30 @@ async fn revoke(context: &Context, args: KeyRevokeArgs) -> Result<(), CliError> 
     Ok(())
 }
 
-fn render(keys: &[ApiKeyInfo], now: UnixMillis) -> String {
+fn render(keys: &[Extended<ApiKeyInfo, ApiKeyExtras>], now: UnixMillis) -> String {
     if keys.is_empty() {
         return "no API keys; `mesh gateway key create` creates one".to_owned();
     }
-    let rows = keys.iter().map(|key| {
+    let has_peers = keys.iter().any(|key| key.companion.peer.is_some());
+    let rows = keys.iter().map(|Extended { body: key, companion, .. }| {
         let claims = key
             .claims
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")));
-        vec![
+        let mut row = vec![
             key.service.to_string(),
             key.set.to_string(),
             key.name.to_string(),
             relative(key.created_at, now),
             key.expires_at.map_or("never".to_owned(), |at| relative(at, now)),
             comma_list(claims),
-        ]
+        ];
+        let peer = companion.peer.as_ref().map_or("-".to_owned(), ToString::to_string);
+        row.extend(has_peers.then_some(peer));
+        row
     });
-    table(&["SERVICE", "SET", "NAME", "CREATED", "EXPIRES", "CLAIMS"], rows)
+    let columns = ["SERVICE", "SET", "NAME", "CREATED", "EXPIRES", "CLAIMS", "PEER"];
+    table(&columns[..columns.len() - usize::from(!has_peers)], rows)
 }
 
 fn parse_claim(text: &str) -> Result<(String, String), String> {

@@ -1,5 +1,6 @@
 //! `mesh peer`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use clap::{Args, Subcommand};
 use mesh_core::api::{AddPeerRequest, AddPeerResponse, MovePeerRequest, PeerInfo};
 use mesh_core::api_routes::{JsonRoute, route};
 use mesh_core::name::Datacenter;
+use mesh_net::client::Client;
 use mesh_net::clock::now;
 
 use crate::commands::output_file::OutputKind;
@@ -182,7 +184,9 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
                         .then(|| format!("{name} will lose {}", names(&peer.exports))),
                 )
             });
-            crate::util::prompt::confirm_impact(&Vec::from_iter(warnings), yes)?;
+            let mut warnings = Vec::from_iter(warnings);
+            warnings.extend(lost_keys(&client, &name).await?);
+            crate::util::prompt::confirm_impact(&warnings, yes)?;
             let response =
                 client.route::<route::RemovePeer>().name(name.as_str()).send(&()).await?;
             output.show(&response.value, || {
@@ -190,6 +194,19 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
             })
         }
     }
+}
+
+/// Returns a warning about the API keys that were created in `peer`, and are accepted here.
+async fn lost_keys(client: &Client, peer: &Datacenter) -> Result<Option<String>, CliError> {
+    let keys = client.route::<route::Keys>().send_extended(&()).await?.value;
+    let own = keys.iter().filter(|key| key.companion.peer.as_ref() == Some(peer));
+    let lost = BTreeSet::from_iter(own.map(|key| format!("{}/{}", key.body.set, key.body.name)));
+    Ok((!lost.is_empty()).then(|| {
+        format!(
+            "the API keys that were created in {peer} will be refused, and its users' logins too: {}; keep the peer until `mesh gateway key list` shows none of its keys that customers need",
+            names(&Vec::from_iter(lost))
+        )
+    }))
 }
 
 /// Sends `request`, and again once the admin has confirmed the rules that would admit the peer.

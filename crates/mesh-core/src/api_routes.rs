@@ -40,7 +40,7 @@ routes! {
         JoinServer "POST" "/v1/servers/join" Public false Json(JoinServerRequest), Json(JoinServerResponse), "Add a server using its join token";
         TransferLeader "POST" "/v1/servers/transfer" Admin false Json(TransferRequest), Json(WriteResponse), "Transfer leadership to another server";
         RemoveServer "DELETE" "/v1/servers/{server}" Admin false Empty, Json(WriteResponse), "Remove a server";
-        Tokens "GET" "/v1/tokens" Admin true Empty, Json(Vec<TokenInfo>), "List tokens, without their secrets";
+        Tokens "GET" "/v1/tokens" Admin true Empty, Json(Vec<TokenInfo>) + TokenExtras, "List tokens, without their secrets";
         CreateToken "POST" "/v1/tokens" Tokens false Json(CreateTokenRequest), Json(CreateTokenResponse), "Create a token; its secret appears only in this response";
         DeleteToken "DELETE" "/v1/tokens/{token}" Admin false Empty, Json(WriteResponse), "Delete a token";
         Login "POST" "/v1/login" Login false Json(LoginRequest), Json(LeafResponse), "Issue a short-lived certificate in exchange for the presented token";
@@ -75,7 +75,7 @@ routes! {
         Why "POST" "/v1/why" Read false Json(WhyQuery), Json(WhyResponse), "Explain how a request would be handled";
         Revoke "POST" "/v1/revocations" Admin false Json(RevokeRequest), Json(WriteResponse), "Add an entry to the deny list";
         Audit "GET" "/v1/audit" Read true Empty, Json(AuditResponse), "Read the audit log; page with `after` and `limit`, and select admins, operators or nodes with `of`";
-        Ca "GET" "/v1/ca" Read false Empty, Json(CaStatus), "Get the CA's certificates, the progress of a rotation and the nodes that it is waiting for";
+        Ca "GET" "/v1/ca" Read false Empty, Json(CaStatus) + CaExtras, "Get the CA's certificates, the progress of a rotation and the nodes that it is waiting for";
         RotateCa "POST" "/v1/ca/rotate" Admin false Json(RotateRequest), Json(CaWriteResponse), "Start rotating the root CA or the intermediates";
         StepCa "POST" "/v1/ca/step" Admin false Json(CaStepRequest), Json(CaWriteResponse), "Force or abort a rotation";
         CaCsr "POST" "/v1/ca/csr" Admin false Empty, Json(CsrResponse), "Generate a root key and a CSR for an external CA to sign";
@@ -112,7 +112,7 @@ routes! {
         SetSecret "PUT" "/v1/secrets" WritePolicy false Json(SetSecretRequest), Json(WriteResponse), "Create or replace a secret of a service";
         DeleteSecret "POST" "/v1/secrets/delete" WritePolicy false Json(DeleteSecretRequest), Json(WriteResponse), "Delete a secret of a service";
         PutManagedSecret "PUT" "/v1/node/secrets" Node false Json(ManagedSecretRequest), Json(ManagedSecretResponse), "Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set";
-        Keys "GET" "/v1/keys" Read false Empty, Json(Vec<ApiKeyInfo>), "List the names and claims of end users' API keys; filter by `service`";
+        Keys "GET" "/v1/keys" Read false Empty, Json(Vec<ApiKeyInfo>) + ApiKeyExtras, "List the names and claims of end users' API keys; filter by `service`";
         CreateKey "POST" "/v1/keys" WritePolicy false Json(CreateKeyRequest), Json(CreateKeyResponse), "Create an API key, which appears only in this response";
         RevokeKey "POST" "/v1/keys/revoke" WritePolicy false Json(RevokeKeyRequest), Json(RevokeKeyResponse), "Revoke an API key";
         Sites "GET" "/v1/sites" Read false Empty, Json(Vec<SiteStatus>), "List sites with their gateway hosts, destinations, certificates and problems";

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    CaStepAction, CaStepRequest, CaWriteResponse, CsrResponse, ImportRequest, RotateRequest,
+    CaExtras, CaStepAction, CaStepRequest, CaWriteResponse, CsrResponse, Extended, ImportRequest,
+    RotateRequest,
 };
 use mesh_core::command::{CaStep, CommandKind, Rejected, StageCa1, StepCa1};
 use mesh_core::feature::Feature;
@@ -11,6 +12,7 @@ use mesh_core::revision::Revision;
 use mesh_core::rotation::{MissingNodes, Phase, Rotation, Scope};
 use mesh_core::rotation_plan::waiting;
 use mesh_core::state::MeshState;
+use mesh_core::trust::{Permission, permits};
 use mesh_core::trust::{Revocation, Revoked};
 use mesh_core::wording::words;
 use mesh_net::clock;
@@ -47,7 +49,13 @@ pub(super) async fn status(request: &ApiRequest) -> Result<HandlerResponse, Fail
         tracing::error!(why = reason, "a certificate of the CA cannot be read");
         Failure::new(FailureKind::Internal, "internal", "a certificate of the CA cannot be read")
     };
-    HandlerResponse::json(&status.map_err(malformed)?, state.revision)
+    let status = Extended::for_level(request.client_level, status.map_err(malformed)?, || {
+        let mut extras = CaExtras::default();
+        let is_admin = permits(&request.principal, Permission::Admin);
+        extras.after_leak = is_admin.then(|| state.steps_after_leak());
+        extras
+    });
+    HandlerResponse::json(&status, state.revision)
 }
 
 pub(super) async fn rotate(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

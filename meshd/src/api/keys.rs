@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use mesh_core::api::{
-    ApiKeyInfo, CreateKeyRequest, CreateKeyResponse, RevokeKeyRequest, RevokeKeyResponse,
+    ApiKeyExtras, ApiKeyInfo, CreateKeyRequest, CreateKeyResponse, Extended, RevokeKeyRequest,
+    RevokeKeyResponse,
 };
 use mesh_core::command::SecretChange1;
 use mesh_core::name::{KeySetName, ServiceName};
@@ -24,14 +25,19 @@ const TTL_SECONDS_MAX: u64 = 100 * 365 * 86_400;
 pub(super) fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = request.server.node.cluster_state();
     let stored = state.secrets().iter();
-    let own = stored.flat_map(|(name, entry)| entry.all_api_keys().map(move |key| (name, key)));
-    let of_peers = state
-        .services_with_keys()
-        .flat_map(|service| state.peer_keys(service).into_iter().map(move |key| (service, key)));
-    let listed = own.chain(of_peers).filter(|(service, _)| is_listed(request, service));
-    let keys = Vec::from_iter(listed.map(|(service, key)| {
+    let own =
+        stored.flat_map(|(name, entry)| entry.all_api_keys().map(move |key| (name, None, key)));
+    let of_peers = state.services_with_keys().flat_map(|service| {
+        state.keys_by_peer(service).into_iter().map(move |(peer, key)| (service, Some(peer), key))
+    });
+    let listed = own.chain(of_peers).filter(|(service, ..)| is_listed(request, service));
+    let keys = Vec::from_iter(listed.map(|(service, peer, key)| {
         let ApiKey { set, name, hash: _, claims, created_at, expires_at } = key.clone();
-        ApiKeyInfo { service: service.clone(), set, name, claims, created_at, expires_at }
+        let info =
+            ApiKeyInfo { service: service.clone(), set, name, claims, created_at, expires_at };
+        let mut extras = ApiKeyExtras::default();
+        extras.peer = peer.cloned();
+        Extended::for_level(request.client_level, info, || extras)
     }));
     HandlerResponse::json(&keys, state.revision)
 }

@@ -172,7 +172,9 @@ fn render(request: &ApiRequest, state: &ClusterState) -> Result<HandlerResponse,
     let revision = state.revision;
     match request.spec.id {
         ApiRoute::Bundle => HandlerResponse::json(&bundle(state)?, revision),
-        ApiRoute::Tokens => HandlerResponse::json(&tokens::list(state), revision),
+        ApiRoute::Tokens => {
+            HandlerResponse::json(&tokens::list(state, request.client_level), revision)
+        }
         ApiRoute::Logins => HandlerResponse::json(&logins::list(state), revision),
         ApiRoute::PolicyVersions => {
             HandlerResponse::json(&policies::page(state, &request.query), revision)

@@ -1,6 +1,11 @@
 //! Handlers that create, list and delete tokens. Listings never include secrets.
 
-use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenInfo, TokenPurpose};
+use std::collections::BTreeMap;
+
+use mesh_core::api::{
+    CreateTokenRequest, CreateTokenResponse, Extended, TokenExtras, TokenInfo, TokenPurpose,
+};
+use mesh_core::audit::AuditScope;
 use mesh_core::command::CommandKind;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::sso::Credential;
@@ -44,7 +49,16 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Fail
     write(request, super::groups::token_deletion(&state, request.name()?)).await
 }
 
-pub(super) fn list(state: &MeshState) -> Vec<TokenInfo> {
+pub(super) fn list(state: &MeshState, level: u32) -> Vec<Extended<TokenInfo, Option<TokenExtras>>> {
+    let logs = AuditScope::ALL.into_iter().filter_map(|scope| state.audit_log(scope));
+    let creations =
+        logs.flat_map(|log| log.entries.values()).filter(|it| it.what == "create_token");
+    let creators = BTreeMap::from_iter(creations.map(|it| (it.target.as_str(), &it.by)));
+    let extend = |info: TokenInfo| {
+        let mut extras = TokenExtras::default();
+        extras.created_by = creators.get(info.id.as_str()).map(ToString::to_string);
+        Extended::for_level(level, info, || extras)
+    };
     state
         .tokens
         .values()
@@ -56,6 +70,7 @@ pub(super) fn list(state: &MeshState) -> Vec<TokenInfo> {
             used_at: token.used.as_ref().map(|used| used.at),
             note: token.note.clone(),
         })
+        .map(extend)
         .collect()
 }
 

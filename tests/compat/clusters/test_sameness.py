@@ -302,6 +302,15 @@ def test_each_request_is_billed_once(sites, users):
     wait_for(sites[0], billed, users.billable["acme"])
 
 
+def test_removal_of_a_peer_names_its_keys(sites, users):
+    """This ends the sameness of the sites, so it is the last test that uses them."""
+    origin, other = sites[:2]
+    assert {key["peer"] for key in other.query("gateway", "key", "list")} == {origin.name}
+    warnings = other.mesh("peer", "remove", origin.name, "--yes").stderr
+    assert "will be refused" in warnings and "partners/acme" in warnings, warnings
+    wait_for(other, lambda: users.api(other, "acme"), 401)
+
+
 def test_status_says_what_a_released_peer_lacks(binaries):
     old = released_binaries("0.1.2")
     rules = 'service.orders.protocol = "http"\nallow.orders = [{ from = ["web", "web@west"] }]\n'

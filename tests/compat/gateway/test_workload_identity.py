@@ -113,6 +113,8 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     assert lab.verify(first)
     assert lab.verify(second)
 
+    after_leak = cluster.mesh("ca", "rotate", "--compromised", "--dry-run").stdout
+    assert "`mesh ca rotate --jwt --compromised`" in after_leak
     cluster.mesh("ca", "rotate", "--jwt", "--compromised", "--yes")
     third = lab.export_other(second)
     cluster.mesh("snapshot", "restore", "earlier.snap", "--yes")

@@ -103,6 +103,8 @@ def intercepted(fleet: Fleet) -> None:
         time.sleep(2)
     # nginx and PostgreSQL listen on the loopback of their host: without the mesh nobody answers there.
     fleet.calls_pass(5)
+    fleet.sh("app-1", "systemctl restart mesh-net; mesh intercept verify")
+    expect("the rules stay active" in fleet.sh("app-1", "journalctl -u mesh-net -n 20"), "the rules were removed")
     # Both empty the whole packet filter first. Ours comes back after it.
     for how in ("restart", "reload"):
         fleet.sh("app-1", f"systemctl {how} nftables")

@@ -72,6 +72,14 @@ async fn fetch_status(context: &Context) -> Result<CaStatus, CliError> {
     Ok(context.client()?.ca(context.read()).await?.value)
 }
 
+/// Returns the lines about the secrets that a new CA does not replace.
+async fn other_secrets(context: &Context) -> Result<String, CliError> {
+    let status = context.client()?.route::<route::Ca>().send_extended(&()).await?.value;
+    let unknown = "replace all other secrets, and with `mesh ca rotate --jwt --compromised` the key that signs JWTs";
+    let steps = status.companion.after_leak.unwrap_or_else(|| vec![unknown.to_owned()]);
+    Ok(steps.iter().map(|step| format!("\nto do    {}", crate::output::sanitize(step))).collect())
+}
+
 async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
     let scope = if args.intermediates { Scope::Intermediates } else { Scope::Root };
     let client = context.client()?;
@@ -89,8 +97,10 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
             let chain = active_chain(context).await?.filter(|_| scope == Scope::Root);
             let upstream =
                 render::effect_on_upstream(chain.as_ref(), args.compromised || is_self_signed);
+            let secrets =
+                if args.compromised { other_secrets(context).await? } else { String::new() };
             context.output.show(&status, || match args.compromised {
-                true => render::replacement(&status) + &upstream,
+                true => render::replacement(&status) + &secrets + &upstream,
                 false => render::plan(&status, scope, now()) + &upstream,
             })
         }
@@ -109,7 +119,9 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
             if compromised {
                 let upstream =
                     render::effect_on_upstream(active_chain(context).await?.as_ref(), true);
-                let impact = render::replacement(&fetch_status(context).await?) + &upstream;
+                let impact = render::replacement(&fetch_status(context).await?)
+                    + &other_secrets(context).await?
+                    + &upstream;
                 match args.yes {
                     true => note(&impact),
                     false => confirm(&impact, "not replaced")?,

@@ -33,6 +33,10 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
             }
             Ok(())
         }
+        // `up` follows, and replaces the rules atomically, so that strict ports stay closed.
+        NetCommand::Down { only: Some(NetPart::Rules) } if is_restarting(&args.places).await => {
+            line("the rules stay active during the restart")
+        }
         NetCommand::Down { only } => {
             if only != Some(NetPart::Names) {
                 nft::remove().await?;
@@ -53,6 +57,14 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
         }
         NetCommand::Guard { trial, after } => trial::run_watchdog(state, &trial, after).await,
     }
+}
+
+/// Returns whether systemd is restarting the unit that loads the rules, and there are rules to load.
+async fn is_restarting(places: &Places) -> bool {
+    let jobs = ["list-jobs", "--no-legend", "--plain", "--full", "mesh-net.service"];
+    let jobs = subprocess::query("systemctl", &jobs).await;
+    jobs.is_ok_and(|jobs| jobs.stdout.split_whitespace().any(|word| word == "restart"))
+        && matches!(trial::confirmed_at_boot(places), Ok(Some(_)))
 }
 
 async fn rules_up(places: &Places) -> Result<(), CliError> {

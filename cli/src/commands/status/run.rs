@@ -88,6 +88,7 @@ fn describe_host(agent: &Status) -> String {
         let state = faults.fold(health.to_owned(), |state, fault| format!("{state}; {fault}"));
         lines.push(format!("  {id}, of service {}: {state}", instance.service));
     }
+    lines.extend(lapsed_certificates(agent).map(|line| format!("  {line}")));
     for problem in &agent.problems {
         lines.extend(problem.to_string().lines().map(|line| format!("  {line}")));
     }
@@ -96,14 +97,25 @@ fn describe_host(agent: &Status) -> String {
     Vec::from_iter(lines.iter().map(|line| sanitize(line))).join("\n")
 }
 
+/// Describes the certificates of this host that are not valid now.
+fn lapsed_certificates(agent: &Status) -> impl Iterator<Item = String> {
+    let lapsed = agent.leaves.iter().filter(|(_, it)| !(it.begins..=it.ends).contains(&now()));
+    lapsed.map(|(id, it)| {
+        let (begins, ends) = (it.begins, it.ends);
+        format!("the certificate of {id} is valid only from {begins} to {ends}, so it cannot be used: check the servers and the clock")
+    })
+}
+
 /// Warns if the local agent is serving a config that no server confirms.
 fn warn_if_stale(agent: Status) {
     if agent.is_removed() {
         note(agent.stream_error.as_deref().unwrap_or_default());
     } else if let Some(since) = agent.stale_since {
+        let can_serve = lapsed_certificates(&agent).next().is_none();
+        let verb = if can_serve { "keeps serving" } else { "lacks valid certificates to serve" };
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
         note(&format!(
-            "this host, {node}, has been stale for {since}: it keeps serving revision {revision}, which no server confirms"
+            "this host, {node}, has been stale for {since}: it {verb} revision {revision}, which no server confirms"
         ));
     }
 }

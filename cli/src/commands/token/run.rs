@@ -32,7 +32,11 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
         TokenCommand::Rescue(args) => rescue::run(context, *args).await,
         TokenCommand::List => list(context).await,
         TokenCommand::Delete { id } => {
-            let response = context.client()?.delete_token(&id).await?;
+            let client = context.client()?;
+            // This comes first, because the token may be the caller's own.
+            let tokens = client.route::<route::Tokens>().send_extended(&()).await?.value;
+            let response = client.delete_token(&id).await?;
+            render::descendants(&tokens, id.as_str(), now()).iter().for_each(|line| note(line));
             print_committed(context, response, &format!("token {id} is deleted"))
         }
     }
@@ -41,7 +45,8 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
 /// Lists the tokens.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     let client = context.client()?;
-    let tokens = client.tokens(context.read()).await?.value;
+    let tokens =
+        client.route::<route::Tokens>().options(context.read()).send_extended(&()).await?.value;
     let owned = match client.route::<route::OwnedCredentials>().send(&()).await {
         // An older server records no owners.
         Err(ClientError::Api { status: 404, .. }) => Vec::new(),

@@ -179,3 +179,17 @@ impl Identity {
         Self { services: Vec::new(), read_only: true, ..self }
     }
 }
+
+/// The newer fields of a token in `GET /v1/tokens`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct TokenExtras {
+    /// Who created it, such as `token:k3v9`, while the audit log has that entry.
+    pub created_by: Option<String>,
+}
+
+impl super::Companion for TokenExtras {
+    const FEATURE: crate::feature::Feature = crate::feature::Feature::Origins;
+}

@@ -188,3 +188,17 @@ pub struct ImportRequest {
     /// The certificate issued for the CSR, in PEM. Its issuer chain may be included.
     pub cert_pem: String,
 }
+
+/// The newer fields of the response to `GET /v1/ca`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct CaExtras {
+    /// For an admin, how to replace the mesh's other secrets after a leak.
+    pub after_leak: Option<Vec<String>>,
+}
+
+impl super::Companion for CaExtras {
+    const FEATURE: crate::feature::Feature = crate::feature::Feature::Origins;
+}

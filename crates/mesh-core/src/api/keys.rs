@@ -87,3 +87,17 @@ pub struct ApiKeyInfo {
     /// When it expires, if it does.
     pub expires_at: Option<UnixMillis>,
 }
+
+/// The newer fields of a key in `GET /v1/keys`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ApiKeyExtras {
+    /// The peer in which it was created. It is valid only while that is a peer.
+    pub peer: Option<crate::name::Datacenter>,
+}
+
+impl super::Companion for ApiKeyExtras {
+    const FEATURE: crate::feature::Feature = crate::feature::Feature::Origins;
+}

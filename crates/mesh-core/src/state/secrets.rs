@@ -3,6 +3,7 @@
 //! A change raises the revision of the access resource of every service whose hosts must learn of
 //! it. Audit entries contain no value, and no hash or length of one.
 
+mod leak;
 mod logout;
 mod quota;
 mod reseal;

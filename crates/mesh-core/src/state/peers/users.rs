@@ -67,13 +67,23 @@ impl ClusterState {
 
     /// Returns the API keys of peers that are valid for `service`.
     pub fn peer_keys<'a>(&'a self, service: &'a ServiceName) -> Vec<&'a ApiKey> {
+        self.keys_by_peer(service).into_iter().map(|(_, key)| key).collect()
+    }
+
+    /// Like `peer_keys`, each with its peer.
+    pub fn keys_by_peer<'a>(
+        &'a self, service: &'a ServiceName,
+    ) -> Vec<(&'a Datacenter, &'a ApiKey)> {
         if self.peers().users.is_empty() {
             return Vec::new();
         }
-        let parts = self.vouching_peers(service).flat_map(|peer| self.key_parts(peer, service));
+        let of_peer = |peer| {
+            let keys = self.key_parts(peer, service).into_iter().flat_map(|part| &part.keys);
+            keys.map(move |key| (peer, key))
+        };
         let is_revoked =
             |key: &ApiKey| self.peers().revoked_keys.contains_key(&(service.clone(), key.hash));
-        parts.flat_map(|part| &part.keys).filter(|key| !is_revoked(key)).collect()
+        self.vouching_peers(service).flat_map(of_peer).filter(|(_, key)| !is_revoked(key)).collect()
     }
 
     /// Returns the services that accept API keys.
