@@ -77,6 +77,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter};
 use error::{Failure, FailureKind, excerpt};
+pub(crate) use exchanges::limit_conditions;
 pub(crate) use listen::{Listener, serve};
 use mesh_core::api::{ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER};
 use mesh_core::api_routes::{API_ROUTES, ApiRoute, ApiRouteSpec};

@@ -4,35 +4,40 @@
 //! that others see as not yet valid or as expired.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::Mutex;
+use std::time::Instant;
 
 use mesh_core::limits::CLOCK_OFF_MS_MAX;
 use mesh_core::time::UnixMillis;
+use mesh_net::clock;
+use mesh_sys::sync::Unpoisoned;
 
-/// This server's clock skew, as last reported by the leader. Ephemeral.
+/// This server's clock skew, as last reported by the leader, and when that was on both clocks.
+/// Ephemeral.
 #[derive(Debug, Default)]
-pub(crate) struct ClockSkew {
-    ms: AtomicI64,
-    /// Whether the clock has been compared with those of the other servers, or there are no others.
-    compared: AtomicBool,
-}
+pub(crate) struct ClockSkew(Mutex<Option<(i64, UnixMillis, Instant)>>);
 
 impl ClockSkew {
     /// Records the skew that the leader reported.
     pub(crate) fn record(&self, skew_ms: i64) {
-        self.ms.store(skew_ms, Ordering::Relaxed);
-        self.compared.store(true, Ordering::Relaxed);
+        *self.0.lock().unpoisoned() = Some((skew_ms, clock::now(), Instant::now()));
+    }
+
+    /// Returns the skew, unless the clock has leapt since it was compared.
+    fn known_ms(&self) -> Option<i64> {
+        let (skew_ms, at, instant) = (*self.0.lock().unpoisoned())?;
+        let expected = at.plus(u64::try_from(instant.elapsed().as_millis()).ok()?);
+        (expected.0.abs_diff(clock::now().0) <= CLOCK_OFF_MS_MAX).then_some(skew_ms)
     }
 
     /// Returns whether the clock is known to be correct. Irreversible actions require this.
     pub(crate) fn is_verified(&self) -> bool {
-        self.compared.load(Ordering::Relaxed) && self.excessive_ms().is_none()
+        self.known_ms().is_some_and(|skew_ms| skew_ms.unsigned_abs() <= CLOCK_OFF_MS_MAX)
     }
 
-    /// Returns the skew in milliseconds: positive if the clock is ahead, and 0 before the first
-    /// report.
+    /// Returns the skew in milliseconds: positive if the clock is ahead, and 0 if it is unknown.
     pub(crate) fn ms(&self) -> i64 {
-        self.ms.load(Ordering::Relaxed)
+        self.known_ms().unwrap_or(0)
     }
 
     /// Returns the skew if it exceeds what the mesh tolerates.

@@ -329,9 +329,9 @@ const KEYS: [Key; 36] = [
     Key::new("ui.read_only", Kind::Text, "false", "Reject all changes and taps from the dashboard"),
 ];
 
-/// The default log filter. Below `warn`, openraft logs a lot that only its developers can
-/// interpret.
-const LOG: &str = "info,openraft=warn";
+/// The default log filter. openraft logs every message that fails, in words that only its
+/// developers can interpret. The server itself logs a peer that is away, and a fault of Raft.
+const LOG: &str = "info,openraft=off";
 const API_PORT: u16 = 7300;
 const RAFT_PORT: u16 = 7301;
 

@@ -10,6 +10,7 @@ use mesh_core::identity::SpiffeId;
 use mesh_core::remedy;
 use mesh_core::rotation::{CaHistory, Scope};
 use mesh_core::state::{Mesh, MeshState};
+use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{Svid, SvidSource};
@@ -26,8 +27,9 @@ use crate::state_changes::next_change;
 /// The RPC that asks a server for the IDs of its key-encryption keys.
 pub(crate) const KEK_IDS: &str = "kek_ids";
 
-/// How often this server checks the age of its certificate.
-const EXPIRY_CHECK_EVERY: Duration = Duration::from_secs(30);
+/// How often this server compares its certificate with the clock, which may leap.
+const EXPIRY_CHECK_EVERY: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(15);
 
 /// The certificate that this server presents, and the keys with which it signs others.
 pub(crate) struct Credentials {
@@ -194,11 +196,12 @@ pub(crate) async fn renew_own_certificate(
     loop {
         let state = credentials.node.state();
         let current = credentials.svid.current();
-        if credentials.clock_skew.correct(clock::now()) >= current.half_life()
-            || !has_current_chain(&current, &state)
-        {
+        let is_stale =
+            || is_due(&credentials.svid.current(), credentials.clock_skew.correct(clock::now()));
+        if is_stale() || !has_current_chain(&current, &state) {
             renew(&credentials).await;
         }
+        let pause = if is_stale() { RETRY_AFTER } else { EXPIRY_CHECK_EVERY };
         // Wait for a different CA: if the renewal failed, retrying at once with the same CA would
         // fail too.
         let version = CaVersion::of(&state);
@@ -212,12 +215,17 @@ pub(crate) async fn renew_own_certificate(
         // All branches are cancel safe.
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = tokio::time::sleep(EXPIRY_CHECK_EVERY) => {}
+            () = tokio::time::sleep(pause) => {}
             changed = ca_changed => if changed.is_err() {
                 return Ok(());
             },
         }
     }
+}
+
+/// Returns whether `svid` is half spent, or was issued by a clock that was ahead.
+pub(crate) fn is_due(svid: &Svid, now: UnixMillis) -> bool {
+    !(svid.not_before..svid.half_life()).contains(&now)
 }
 
 /// Returns whether the chain of `svid` contains the current root of `state` and all the

@@ -1,8 +1,8 @@
 //! What callers' agents observe of whole exchanges. State kind: *ephemeral*, except that what is
 //! usual is kept in a file.
 //!
-//! The server that receives a report passes it on to the others once, so that a new leader knows
-//! what is usual. Symptoms are read from the leader, so that every server gives the same answer.
+//! The server that receives a report passes it on to the others once, or in a large mesh a digest,
+//! so that a new leader knows what is usual. Symptoms are read from the leader, so that every server gives the same answer.
 
 mod baselines;
 mod history;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use history::ExchangeHistory;
 use mesh_core::api::ExchangesResponse;
-use mesh_core::evidence::{ExchangeReport, InstanceSamples, Monitor, Symptoms};
+use mesh_core::evidence::{ExchangeReport, InstanceSamples, Monitor, ReportDigest, Symptoms};
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
@@ -25,8 +25,9 @@ use mesh_raft::Node;
 use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
+use crate::load::Load;
 use crate::rpc_codec::write;
 
 /// The RPC that passes reports on, and the one that fetches the symptoms.
@@ -39,7 +40,9 @@ const PAUSE_FACTOR: u32 = 4;
 const SAVE_EVERY: Duration = Duration::from_secs(600);
 const CALL_MAX: Duration = Duration::from_secs(2);
 /// The messages that may wait for the other servers.
-const UNSENT_MAX: usize = 256;
+const UNSENT_MAX: usize = 1_024;
+/// The entries that may wait for the next step: the digests of five servers.
+const UNJUDGED_MAX: usize = 750_000;
 
 /// Reports, each with the time at which it reached the first server.
 pub(crate) type Batch = Vec<(UnixMillis, ExchangeReport)>;
@@ -48,14 +51,27 @@ pub(crate) type Batch = Vec<(UnixMillis, ExchangeReport)>;
 pub(crate) struct Exchanges {
     monitor: Mutex<Monitor>,
     history: Mutex<ExchangeHistory>,
-    /// The reports that wait for the next step, so that a handler never waits for one.
-    unjudged: Mutex<Batch>,
+    load: Arc<Load>,
+    digest: Mutex<ReportDigest>,
+    reached_limit: Mutex<Option<String>>,
+    /// The entries and reports that wait for the next step, so that a handler never waits for one.
+    unjudged: Mutex<(usize, Batch)>,
     /// Each with its number of entries.
     unsent: Mutex<Vec<(usize, Batch)>>,
     symptoms: Mutex<Arc<Symptoms>>,
 }
 
+/// Returns the size of `report`.
+fn entries(report: &ExchangeReport) -> usize {
+    let of_readings = report.readings.as_ref().map(|it| it.instances.len() + it.links.len());
+    1 + report.routes.len() + report.instances.len() + of_readings.unwrap_or_default()
+}
+
 impl Exchanges {
+    pub(crate) fn new(load: Arc<Load>) -> Self {
+        Self { load, ..Self::default() }
+    }
+
     /// Adds what the agent of `node` may report of `report`: the calls of its own services.
     pub(crate) fn add_from_agent(
         &self, state: &MeshState, node: &NodeName, mut report: ExchangeReport,
@@ -70,23 +86,28 @@ impl Exchanges {
             let of_node = state.services.get(&row.dst).and_then(|it| it.instances.get(&row.node));
             of_node.is_some_and(|instances| instances.contains_key(&row.instance))
         });
-        let mut entries = report.routes.len() + report.instances.len();
         if let Some(readings) = &mut report.readings {
             readings.instances.retain(|row| is_own(row.service.as_str()));
             readings.links.retain(|row| state.nodes.contains_key(&row.node));
-            entries += readings.instances.len() + readings.links.len();
         }
         report.node = Some(node.clone());
-        let entry = (clock::now(), report);
+        let rest = self.digest.lock().unpoisoned().reduce(report);
+        self.share(state, rest);
+    }
+
+    /// Adds `report`, and queues it for the other servers.
+    fn share(&self, state: &MeshState, report: ExchangeReport) {
+        let (size, entry) = (entries(&report), (clock::now(), report));
         if state.servers.len() > 1 {
             let mut unsent = self.unsent.lock().unpoisoned();
             let has_room = unsent.len() < UNSENT_MAX;
             match unsent.last_mut().filter(|(count, _)| *count < ExchangeReport::ENTRIES_MAX) {
                 Some((count, batch)) => {
-                    *count += entries.max(1);
+                    *count += size;
                     batch.push(entry.clone());
                 }
-                None => unsent.extend(has_room.then(|| (entries, vec![entry.clone()]))),
+                None if has_room => unsent.push((size, vec![entry.clone()])),
+                None => self.load.count_shed(1),
             }
         }
         self.add(vec![entry]);
@@ -94,7 +115,17 @@ impl Exchanges {
 
     /// Adds reports that have been checked.
     pub(crate) fn add(&self, batch: Batch) {
-        self.unjudged.lock().unpoisoned().extend(batch);
+        let (size, waiting) = &mut *self.unjudged.lock().unpoisoned();
+        if *size >= UNJUDGED_MAX {
+            return self.load.count_shed(batch.len() as u64);
+        }
+        *size += batch.iter().map(|(_, report)| entries(report)).sum::<usize>();
+        waiting.extend(batch);
+    }
+
+    /// Returns what the monitor follows no more of.
+    pub(crate) fn reached_limit(&self) -> Option<String> {
+        self.reached_limit.lock().unpoisoned().clone()
     }
 
     pub(crate) fn symptoms(&self) -> Arc<Symptoms> {
@@ -115,12 +146,14 @@ impl Exchanges {
 
     /// Judges the reports that have arrived. Blocks the thread.
     fn step(&self) {
-        let (now, batch) = (clock::now(), std::mem::take(&mut *self.unjudged.lock().unpoisoned()));
+        let (now, (_, batch)) =
+            (clock::now(), std::mem::take(&mut *self.unjudged.lock().unpoisoned()));
         self.history.lock().unpoisoned().add(&batch, now);
         let mut monitor = self.monitor.lock().unpoisoned();
         batch.iter().for_each(|(_, report)| monitor.add(report, now));
         monitor.step(now);
         *self.symptoms.lock().unpoisoned() = Arc::new(monitor.symptoms());
+        *self.reached_limit.lock().unpoisoned() = monitor.reached_limit();
     }
 }
 
@@ -160,7 +193,18 @@ pub(crate) async fn run(
             join_all(unsent.iter().map(|(_, batch)| broadcast(&node, ADD, batch))).await;
         }
     };
+    let sum_up = async {
+        let mut periods = interval(Duration::from_millis(ExchangeReport::EVERY_MS));
+        periods.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            periods.tick().await;
+            let sums = exchanges.digest.lock().unpoisoned().end_period(&exchanges.symptoms());
+            let state = node.state();
+            sums.into_iter().for_each(|report| exchanges.share(&state, report));
+        }
+    };
     tokio::select! {
+        () = sum_up => {}
         () = judge => {}
         () = pass_on => {}
         () = stop.requested() => {}

@@ -20,20 +20,23 @@ mod task;
 mod tests;
 mod vanished;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 pub(crate) use agents::{AgentStreamId, Agents};
 pub(crate) use leases::Rules;
+use mesh_core::limits::RECONNECT_MS_MAX;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 pub(crate) use reaper::FORGET_BATCH;
 pub(crate) use rebalance::Rebalancer;
 pub(crate) use rpc::{
-    AGENTS, CONTESTED, HEARTBEATS, all_agents, is_contested, serve_agents, serve_contested,
+    AGENTS, BUSY, CONTESTED, HEARTBEATS, all_agents, is_contested, serve_agents, serve_contested,
     serve_heartbeats,
 };
 pub(crate) use task::run;
 
 use crate::clock_skew::ClockSkew;
+use crate::load::Load;
 
 /// Tracks which agents are alive and which server each one is connected to.
 pub(crate) struct LivenessTracker {
@@ -50,6 +53,21 @@ pub(crate) struct LivenessTracker {
     /// milliseconds. `None` means never.
     pub(crate) forget_after: Option<u64>,
     pub(crate) clock_skew: Arc<ClockSkew>,
+    pub(crate) load: Arc<Load>,
+    /// On the leader: when a server was last overloaded, or fell silent.
+    pub(crate) hold: Mutex<Option<Tick>>,
+}
+
+impl LivenessTracker {
+    /// Keeps leases from expiring until the agents that a server has kept waiting are back.
+    pub(crate) fn hold_expiries(&self) {
+        *self.hold.lock().unpoisoned() = Some(self.agents.now());
+    }
+
+    fn holds_expiries(&self, now: Tick) -> bool {
+        let held_ms = RECONNECT_MS_MAX + self.rules.heartbeat;
+        self.hold.lock().unpoisoned().is_some_and(|at| now.since(at) <= held_ms)
+    }
 }
 
 /// A time in milliseconds on this process's monotonic clock.

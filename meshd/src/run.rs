@@ -13,9 +13,10 @@ use mesh_net::listeners::Listeners;
 use mesh_net::tasks::{TaskError, Tasks};
 use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
-use mesh_raft::{Clock, Node, ServerIdentity, Start};
+use mesh_raft::{Clock, Node, OpenError, ServerIdentity, Start};
 use mesh_sys::sync::Unpoisoned;
 use prometheus_client::registry::Registry;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -43,9 +44,11 @@ use crate::error::RunError;
 use crate::events::{self, Events};
 use crate::flows::{self, Flows};
 use crate::liveness::{self, Agents, LivenessTracker, Rebalancer, Rules};
+use crate::load::Load;
 use crate::metrics::Metrics;
 use crate::query::{ForwardedResponses, QueryRouter};
 use crate::raft_parts::parts;
+use crate::raft_runtime::RaftRuntime;
 use crate::rpc::{PeerRpcHandler, RpcTargets};
 
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
@@ -96,6 +99,7 @@ pub struct Running {
     server: Arc<Server>,
     /// Keeps RPCs served: the Raft node holds only a weak reference.
     _rpc: Arc<RpcTargets>,
+    raft_runtime: RaftRuntime,
     tasks: Tasks<Infallible>,
     shutdown: CancellationToken,
     notify: bool,
@@ -119,7 +123,15 @@ async fn start_with(
         let (data_dir, config) = (data_dir.clone(), config.clone());
         tokio::task::spawn_blocking(move || read_disk(&data_dir, &config)).await??
     };
-    let raft_listener = bind("raft", config.raft).map_err(Box::new)?;
+    let no_raft = |error: &dyn ToString| Box::new(OpenError::Raft(error.to_string()));
+    let raft_runtime = RaftRuntime::new().map_err(|error| no_raft(&error))?;
+    let raft_listener = {
+        let handle = raft_runtime.handle();
+        let _context = handle.enter();
+        bind("raft", config.raft).map_err(Box::new)?
+    };
+    // `principal_from_certificate` enforces the grace period, and knows of leaps of the clock.
+    trust.admit_long_expired_nodes();
     let connections = open_files::connections(config.limits.connections, open_files::raise());
     let listener = Listener::bind(config.api, &deps.listeners, &svid, &trust, connections);
     let listener = listener.await.map_err(Box::new)?;
@@ -128,7 +140,8 @@ async fn start_with(
     let mut parts = parts(&config, &data_dir, identity, raft_listener, &svid, &trust);
     parts.options.level = deps.level;
     parts.clock = Arc::clone(&deps.clock);
-    let node = Node::open(Start::Join, parts).await.map_err(Box::new)?;
+    let opened = raft_runtime.handle().spawn(Node::open(Start::Join, parts)).await;
+    let node = opened.map_err(|error| no_raft(&error))?.map_err(Box::new)?;
     let is_expired = (deps.clock)() > svid.current().not_after;
     if is_expired && matches!(node.is_initialised().await, Ok(false)) {
         // The leader would reject the TLS handshake, and this server has no CA with which to renew.
@@ -146,9 +159,9 @@ async fn start_with(
     };
     let server = assemble((&config, options), &deps, credentials);
     let rpc = rpc_targets(&server);
-    server.node.set_app(Arc::new(PeerRpcHandler(Arc::downgrade(&rpc))));
-    if clock::now() >= svid.current().half_life() && server.node.state().mesh.is_some() {
-        // The server was down for a long time, so its peers may reject the old certificate.
+    server.node.set_app(Arc::new(PeerRpcHandler(Arc::downgrade(&rpc), Handle::current())));
+    if credentials::is_due(&svid.current(), clock::now()) && server.node.state().mesh.is_some() {
+        // The server was down for a long time, or its clock was wrong, so its peers may reject the old certificate.
         credentials::renew(&server.credentials).await;
     }
     let tasks = spawn_tasks(&server, listener);
@@ -159,7 +172,7 @@ async fn start_with(
     if notify {
         notify::ready();
     }
-    Ok(Running { server, _rpc: rpc, tasks, shutdown, notify, listeners, api })
+    Ok(Running { server, _rpc: rpc, raft_runtime, tasks, shutdown, notify, listeners, api })
 }
 
 impl Running {
@@ -191,7 +204,7 @@ impl Running {
 
     /// Transfers leadership, drains requests and streams, and closes the log.
     async fn stop(self) -> Result<(), RunError> {
-        let Self { server, tasks, notify, listeners, .. } = self;
+        let Self { server, tasks, notify, listeners, raft_runtime, .. } = self;
         if notify {
             notify::stopping();
         }
@@ -214,6 +227,7 @@ impl Running {
             tracing::warn!(left = streams.len(), "streams did not end in time");
         }
         let closed = server.node.shutdown().await;
+        drop(raft_runtime);
         match tasks {
             Ok(()) => {}
             // The slow tasks were aborted, so they have stopped.
@@ -282,7 +296,7 @@ fn assemble(
     };
     let (node, clock_skew) = (credentials.node.clone(), Arc::clone(&credentials.clock_skew));
     let (streams, stop) = (TaskTracker::new(), CancellationToken::new());
-    let flows = Arc::new(Flows::new());
+    let (flows, load) = (Arc::new(Flows::new()), Arc::new(Load::default()));
     let agents = Arc::new(Agents::new(node.name().clone()));
     let liveness = Arc::new(LivenessTracker {
         node: node.clone(),
@@ -293,6 +307,8 @@ fn assemble(
         rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },
         forget_after: config.forget_after.map(millis),
         clock_skew: Arc::clone(&clock_skew),
+        load: Arc::clone(&load),
+        hold: Default::default(),
     });
     let autopilot = Arc::new(Autopilot {
         node: node.clone(),
@@ -360,7 +376,7 @@ fn assemble(
         credentials,
         distributor,
         events: Arc::new(Events::new(config.name.clone())),
-        exchanges: Arc::default(),
+        exchanges: Arc::new(crate::exchanges::Exchanges::new(load)),
         flows,
         recording: Arc::default(),
         liveness,
@@ -425,6 +441,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let on_lead = move || quota::record_leadership(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
+    tasks.spawn("load", Arc::clone(&server.liveness.load).run(tasks.stop_signal()));
     tasks.spawn(
         "flows",
         flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()),
@@ -450,6 +467,8 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
             parts.providers.conditions(),
             upstream,
             jwt_keys.conditions(),
+            Vec::from_iter(parts.liveness.load.condition()),
+            if parts.node.is_leader() { api::limit_conditions(&parts) } else { Vec::new() },
         ]
         .concat()
     };

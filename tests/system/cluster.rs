@@ -5,6 +5,7 @@ pub(crate) mod disk_full;
 pub(crate) mod durability;
 pub(crate) mod history;
 pub(crate) mod link_outage;
+pub(crate) mod machines;
 pub(crate) mod membership;
 pub(crate) mod mistakes;
 pub(crate) mod partitions;

@@ -15,6 +15,8 @@ use crate::readings::HostReader;
 const REPORT_INTERVAL: Duration = Duration::from_millis(ExchangeReport::EVERY_MS);
 /// The pause after a server of an earlier release has responded.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
+/// The longest pause after a server has shed a report.
+const OVERLOADED_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Takes the counts regularly, which also feeds the metrics. A report is sent once, and never late,
 /// because the servers take it to describe the present.
@@ -43,6 +45,9 @@ pub(crate) async fn report(clients: Arc<ApiClients>, viewer: Viewer, reader: Arc
             tracing::debug!("cannot report exchanges: {}", Chain(&error));
             if error.has_code("no_route") {
                 paused_until = now + UNSUPPORTED_PAUSE;
+            } else if error.has_code("overloaded") {
+                paused_until =
+                    now + OVERLOADED_PAUSE_MAX * crate::backoff::random_permille() / 1000;
             }
         }
     }

@@ -72,8 +72,10 @@ impl CertFollower {
             None => (self.host.node_id(), Some(self.identities.node())),
         };
         let svid = check_identity(Svid::from_kept(&chain_pem, &key_der)?, &id)?;
-        let is_renewed =
-            |held: Arc<Svid>| svid.serial != held.serial && svid.not_before >= held.not_before;
+        let is_renewed = |held: Arc<Svid>| {
+            let is_from_future = mesh_net::clock::now() < held.not_before;
+            svid.serial != held.serial && (svid.not_before >= held.not_before || is_from_future)
+        };
         if !source.is_none_or(|source| is_renewed(source.current())) {
             return Ok(());
         }

@@ -35,7 +35,7 @@ const FOREIGN_MS_MAX: u64 = 5_000;
 /// The failed attempt from which a service that is still not registered causes a warning.
 const UNREGISTERED_WARN_ATTEMPT: u32 = 4;
 const WAKE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-const WAKE_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const WAKE_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The dependencies of the certificate manager.
 pub(crate) struct CertManager {
@@ -101,6 +101,7 @@ pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
                 }
             }
             sync_slots(&mut slots, &services, now);
+            manager.schedule_future_certificates(&mut slots, now);
             cap_delays(&mut slots, now);
             manager.remove_unused(&mut slots, &forbidden, &of_containers, now);
             of_containers.retain(|it| slots.contains_key(&CertOwner::Service(it.clone())));
@@ -158,11 +159,11 @@ impl RenewalSlot {
         Self::new(at.unwrap_or_default())
     }
 
-    /// Returns the schedule for a certificate issued at `now`. If it is already due, this host's
-    /// clock is ahead, and a delay prevents a renewal loop.
+    /// Returns the schedule for a certificate issued at `now`. If it is already due or not yet
+    /// valid, a clock is wrong, and a delay prevents a renewal loop.
     fn renewed(svid: &Svid, now: UnixMillis) -> Self {
         let mut slot = Self::after(svid);
-        if slot.due <= now {
+        if slot.due <= now || now < svid.not_before {
             slot.pause_until(now.plus(RECONNECT_MS_MAX));
         }
         slot
@@ -216,6 +217,26 @@ fn cap_delays(slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
 }
 
 impl CertManager {
+    fn certificate_of(&self, owner: &CertOwner) -> Option<Arc<Svid>> {
+        match owner {
+            CertOwner::Node => Some(self.identities.node().current()),
+            CertOwner::Service(service) => Some(self.identities.service(service)?.current()),
+        }
+    }
+
+    /// Makes the certificates due that were issued while the clocks were ahead.
+    fn schedule_future_certificates(
+        &self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis,
+    ) {
+        let waiting =
+            slots.iter_mut().filter(|(_, it)| !it.in_backoff && it.unused_since.is_none());
+        for (owner, slot) in waiting {
+            if self.certificate_of(owner).is_some_and(|svid| now < svid.not_before) {
+                slot.due = now;
+            }
+        }
+    }
+
     fn services_of_containers(&self) -> impl Iterator<Item = ServiceName> + use<> {
         let host = self.host.borrow();
         let contained = host.instances.values().filter(|instance| instance.container.is_some());
@@ -274,11 +295,7 @@ impl CertManager {
         *checked_bundle = Some(bundle);
         let mut checker = CertChecker::new(&trust, now);
         for (owner, slot) in slots.iter_mut().filter(|(_, slot)| slot.unused_since.is_none()) {
-            let source = match owner {
-                CertOwner::Node => Some(self.identities.node()),
-                CertOwner::Service(service) => self.identities.service(service),
-            };
-            let Some(svid) = source.map(|source| source.current()) else { continue };
+            let Some(svid) = self.certificate_of(owner) else { continue };
             let wait = match checker.action_for(&svid) {
                 CertAction::Keep => continue,
                 CertAction::Unrenewable => {

@@ -42,8 +42,9 @@ use std::sync::Arc;
 pub use causes::{Observed, find_causes};
 pub use conditions::{
     DISK_FULL, EGRESS_BYPASS, FREQUENT_ELECTIONS, IMPORT_UNREACHABLE, ISSUER_KEYS,
-    PEER_UNREACHABLE, PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED, REGISTRATION_FAILED, SITE_LOGIN,
-    SITE_NOT_LISTENING, STILL_SERVING, diagnose_hosts, diagnose_login, with_serving_hosts,
+    PEER_UNREACHABLE, PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED, REGISTRATION_FAILED,
+    SERVER_OVERLOADED, SITE_LOGIN, SITE_NOT_LISTENING, STILL_SERVING, diagnose_hosts,
+    diagnose_login, with_serving_hosts,
 };
 pub use memory::{IncidentKey, IncidentMemory};
 pub use peers::{describe_observed_peers, describe_peers};

@@ -8,6 +8,7 @@
 mod baselines;
 mod cells;
 mod compare;
+mod digest;
 mod facts;
 mod monitor;
 mod outcome;
@@ -22,6 +23,7 @@ pub(crate) use cells::{Cell, Places};
 pub(crate) use compare::{
     Bound, Measure, Tolerance, bounds, evidence, highest_plausible_share, threshold,
 };
+pub use digest::ReportDigest;
 pub(crate) use facts::{Fact, FactKind};
 pub use monitor::{InstanceSamples, Monitor};
 pub use outcome::{AttemptOutcome, OutcomeCount};

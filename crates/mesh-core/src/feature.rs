@@ -153,6 +153,8 @@ features! {
 
     Transparency = (7, Ignores, "transparent services and the addresses of hosts"),
     Adoption = (7, Ignores, "the adoption of a fleet"),
+    Origins = (7, Ignores, "the creators of tokens, the peers of API keys, and steps after a leak"),
+    ClockSteps = (7, Ignores, "keeping data through a leap of the clock"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]

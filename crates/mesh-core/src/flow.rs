@@ -226,16 +226,22 @@ impl FlowKey {
         Self { method: or_other(&self.method), template: or_other(&self.template), ..self.clone() }
     }
 
-    /// Returns the catch-all key, which is the same for every flow.
+    /// Returns the catch-all key, which is the same for every flow with this outcome.
     pub fn anybody(&self) -> Self {
+        let (verdict, class) = match self.outcome() {
+            Outcome::Done => (Verdict::Undecided, Class::Success),
+            Outcome::Failed => (Verdict::Undecided, Class::Server),
+            Outcome::Denied => (Verdict::Denied, Class::Client),
+            Outcome::Limited => (Verdict::Limited, Class::Client),
+        };
         Self {
             src: OTHER.to_owned(),
             dst: OTHER.to_owned(),
             method: OTHER.to_owned(),
             template: OTHER.to_owned(),
-            verdict: Verdict::Undecided,
+            verdict,
             rule: String::new(),
-            class: Class::Success,
+            class,
             flags: String::new(),
             wire: Wire::Nowhere,
         }
@@ -245,10 +251,11 @@ impl FlowKey {
 /// Reduces `flows` to at most `max` entries by folding the rarest into `OTHER`. `max` must be at
 /// least 4. Folding frees a quarter of the capacity, so that it is not needed for every new flow.
 pub fn fold(flows: &mut Flows, max: usize) {
-    type Steps = [(fn(&FlowKey) -> bool, fn(&FlowKey) -> FlowKey); 2];
-    let steps: Steps =
-        [(|key| !key.has_path(), FlowKey::any_path), (|key| key.dst == OTHER, FlowKey::anybody)];
-    for (is_folded, fold_key) in steps {
+    type Step = (fn(&FlowKey) -> bool, fn(&FlowKey) -> FlowKey);
+    let paths: Step = (|key| !key.has_path(), FlowKey::any_path);
+    let edges: Step = (|key| key.dst == OTHER, FlowKey::anybody);
+    // The catch-all key of each of the four outcomes can take up the room that a step has freed.
+    for (is_folded, fold_key) in [paths, edges, edges, edges, edges, edges] {
         if flows.len() <= max {
             return;
         }

@@ -87,6 +87,8 @@ pub struct StateExtensions {
     pub(crate) transparent_callers: OrdMap<ServiceName, Arc<BTreeSet<Source>>>,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) adoptions: OrdMap<NodeName, Arc<crate::adoption::HostAdoption>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) clock_doubt: Option<crate::state::ClockDoubt>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -120,7 +122,8 @@ impl StateExtensions {
         let transparency = (has_addresses || !self.transparent_callers.is_empty())
             .then_some(Feature::Transparency);
         let adoption = (!self.adoptions.is_empty()).then_some(Feature::Adoption);
-        Feature::newest(features.chain(others).chain(transparency).chain(adoption))
+        let clock = self.clock_doubt.map(|_| Feature::ClockSteps);
+        Feature::newest(features.chain(others).chain(transparency).chain(adoption).chain(clock))
             .unwrap_or(Feature::StateExtensions)
     }
 }

@@ -10,6 +10,7 @@ mod attributes;
 mod audit;
 mod audit_format;
 mod ca;
+mod clock_steps;
 mod cluster;
 mod diff;
 mod events;
@@ -46,6 +47,7 @@ mod withdrawn_keys;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(crate) use clock_steps::ClockDoubt;
 pub use cluster::ClusterState;
 pub use diff::ChangeVisitor;
 pub use events::StateEvent;

@@ -54,8 +54,9 @@ pub(crate) mod client {
     pub(crate) const READ_SHARE_MIN: Duration = Duration::from_secs(1);
     /// The HTTP/2 keepalive interval and timeout. An unreachable server must be detected well
     /// within the 10 s lease: an agent that stays connected to it for longer is marked as gone, and
-    /// its services receive no traffic.
+    /// its services receive no traffic. A server that only pauses for 3 s keeps its agents.
     pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(2);
+    pub(crate) const KEEP_ALIVE_MAX: Duration = Duration::from_secs(4);
     /// Maximum number of queued outgoing messages.
     pub(crate) const OUTGOING_MAX: usize = 64;
     /// Default timeout for connecting to one server, including the TLS handshake.

@@ -56,7 +56,7 @@ struct LoggedError {
 impl LoggedError {
     /// Counts this as a repetition of `earlier`, from the same statement, unless that was long ago.
     fn continue_from(&mut self, earlier: &Self) {
-        let pause = self.last.since(earlier.last);
+        let pause = self.last.0.abs_diff(earlier.last.0);
         if pause < RECURRING_MS {
             self.first = earlier.first;
             self.longest_pause = earlier.longest_pause.max(pause);
@@ -65,7 +65,8 @@ impl LoggedError {
 
     fn condition(&self, unit: &str, now: UnixMillis) -> Option<Condition> {
         const KIND: &str = "logged_error";
-        let (age, since) = (now.since(self.last), self.first);
+        // The clock may have been set back since.
+        let (age, since) = (now.0.abs_diff(self.last.0), self.first);
         if self.fix.is_none() && age >= SHOWN_MS {
             return None;
         }

@@ -78,6 +78,8 @@ pub(crate) struct Cluster {
     pub(crate) changes: mpsc::Sender<(MembershipChange, oneshot::Sender<ChangeReply>)>,
     /// The highest feature level that this server supports.
     pub(crate) level: u32,
+    /// The number with which this process has last asked for itself. See `clones`.
+    pub(crate) own_probe: std::sync::atomic::AtomicU64,
 }
 
 /// The clock that timestamps commands.
@@ -264,7 +266,7 @@ impl Cluster {
             return Err(CallError::Unreachable { peer: to.clone(), why: reason });
         };
         let route = format!("{}{name}", wire::CALL);
-        self.peers.get(id, &node).call(&route, body, wire::CALL_BYTES_MAX, limit).await
+        self.peers.for_calls(id, &node).call(&route, body, wire::CALL_BYTES_MAX, limit).await
     }
 
     /// Returns the ID and node of the known leader, as long as it has a quorum.

@@ -16,9 +16,11 @@ pub mod log_store;
 pub mod majority;
 pub mod wal;
 
+mod absence;
 mod background;
 mod backup;
 mod checkpoint;
+mod clones;
 mod cluster;
 mod coalesce;
 mod codec;

@@ -114,6 +114,7 @@ impl Network {
         &self, route: &str, body: Bytes, limit: Duration,
     ) -> Result<B, Unreachable<RaftConfig>> {
         let response = self.peer.call(route, body, wire::META_BYTES_MAX, limit).await;
+        self.peer.absence.record(self.peer.name(), response.as_ref().err());
         let response = response.map_err(|e| Unreachable::new(&e))?;
         codec::decode(&response).map_err(|e| Unreachable::new(&e))
     }

@@ -97,7 +97,9 @@ impl Node {
         quorum.follow(&raft);
         let (changes, change_requests) = mpsc::channel(CHANGES_MAX);
         let (clock, level) = (parts.clock, parts.options.level);
-        let cluster = Cluster { raft, published, peers, quorum, commits, clock, changes, level };
+        let own_probe = Default::default();
+        let cluster =
+            Cluster { raft, published, peers, quorum, commits, clock, changes, level, own_probe };
         let node = Self {
             cluster: Arc::new(cluster),
             wal,
@@ -146,6 +148,11 @@ impl Node {
         tasks.spawn(serve);
         tasks.spawn(change);
         tasks.spawn(compact);
+        #[cfg(test)]
+        if self.cluster.peers.me().port.is_some() {
+            return;
+        }
+        tasks.spawn(crate::clones::watch(Arc::clone(&self.cluster), self.stop.clone()));
     }
 
     /// Returns whether this server has ever started a cluster or been contacted by one.

@@ -20,12 +20,14 @@ use mesh_net::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 use mesh_net::write_batch::CoalescingStream;
 use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::absence::Absence;
 use crate::types::ServerNode;
 use crate::wire;
 
@@ -108,12 +110,15 @@ impl CallError {
 #[derive(Debug)]
 pub(crate) struct Peers {
     me: LocalPeer,
-    peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    /// By ID, and whether the connection is for the server's own calls.
+    peers: Mutex<BTreeMap<(u64, bool), Arc<Peer>>>,
+    /// The runtime of Raft, which drives all connections.
+    runtime: Option<Handle>,
 }
 
 impl Peers {
     pub(crate) fn new(me: LocalPeer) -> Arc<Self> {
-        Arc::new(Self { me, peers: Mutex::default() })
+        Arc::new(Self { me, peers: Mutex::default(), runtime: Handle::try_current().ok() })
     }
 
     pub(crate) fn me(&self) -> &LocalPeer {
@@ -122,12 +127,21 @@ impl Peers {
 
     /// Returns the peer with this ID, replacing it if `node` has changed.
     pub(crate) fn get(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
+        self.shared((id, false), node)
+    }
+
+    /// Like `get`, with a second connection, on which reports delay no heartbeat.
+    pub(crate) fn for_calls(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
+        self.shared((id, true), node)
+    }
+
+    fn shared(&self, key @ (id, _): (u64, bool), node: &ServerNode) -> Arc<Peer> {
         let mut peers = self.peers.lock().unpoisoned();
-        match peers.get(&id) {
+        match peers.get(&key) {
             Some(peer) if peer.node == *node => Arc::clone(peer),
             _ => {
                 let peer = self.dedicated(id, node);
-                peers.insert(id, Arc::clone(&peer));
+                peers.insert(key, Arc::clone(&peer));
                 peer
             }
         }
@@ -136,9 +150,15 @@ impl Peers {
     /// Returns a peer with its own connection, for bulk transfers.
     pub(crate) fn dedicated(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
         let (state, _) = watch::channel(ConnectionState::Down(None));
-        let connecting = Mutex::default();
-        let node = node.clone();
-        Arc::new(Peer { me: self.me.clone(), id, node, state: Arc::new(state), connecting })
+        Arc::new(Peer {
+            me: self.me.clone(),
+            id,
+            node: node.clone(),
+            state: Arc::new(state),
+            connecting: Mutex::default(),
+            runtime: self.runtime.clone(),
+            absence: Absence::default(),
+        })
     }
 
     /// Drops all connections.
@@ -154,6 +174,8 @@ pub(crate) struct Peer {
     node: ServerNode,
     state: Arc<watch::Sender<ConnectionState>>,
     connecting: Mutex<Option<AbortOnDropHandle<()>>>,
+    runtime: Option<Handle>,
+    pub(crate) absence: Absence,
 }
 
 #[derive(Clone)]
@@ -300,7 +322,8 @@ impl Peer {
             };
             state.send_replace(next);
         };
-        *connecting = Some(AbortOnDropHandle::new(tokio::spawn(attempt)));
+        let runtime = self.runtime.clone().unwrap_or_else(Handle::current);
+        *connecting = Some(AbortOnDropHandle::new(runtime.spawn(attempt)));
     }
 
     fn drop_connection(&self, bad: &Arc<Connection>) {

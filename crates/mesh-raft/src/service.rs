@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
 use crate::backup::decode_cluster_backup;
+use crate::clones;
 use crate::cluster::Cluster;
 use crate::codec::{self, CodecError};
 use crate::peers::describe;
@@ -118,6 +119,9 @@ impl Service {
             wire::READ_INDEX => {
                 let wire::ReadIndex { timeout_ms } = read(body, wire::META_BYTES_MAX).await?;
                 write::<ReadReply>(&self.cluster.read_index_here(limit(timeout_ms)).await)
+            }
+            clones::ROUTE => {
+                Ok(clones::respond(&self.cluster, &read_body(body, wire::META_BYTES_MAX).await?))
             }
             wire::MEMBERS => {
                 let change = read(body, wire::META_BYTES_MAX).await?;

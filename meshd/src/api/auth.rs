@@ -96,7 +96,7 @@ fn principal_from_token(state: &ClusterState, text: &str, now: UnixMillis) -> Op
 /// Returns the principal of a verified certificate. The certificate must belong to this mesh and
 /// datacenter, and nodes and servers must be recorded with the same key.
 pub(super) fn principal_from_certificate(
-    state: &MeshState, identity: &PeerIdentity, now: UnixMillis,
+    state: &ClusterState, identity: &PeerIdentity, now: UnixMillis,
 ) -> Principal {
     let Some(mesh) = state.mesh.as_ref() else { return Principal::Anonymous };
     let SpiffeId { trust_domain, subject } = &identity.id;
@@ -106,9 +106,12 @@ pub(super) fn principal_from_certificate(
     let expired = identity.expired || now > identity.not_after;
     match subject {
         Subject::Node { dc, node } if *dc == mesh.datacenter => {
-            let enrolled = state.nodes.get(node).is_some_and(|known| known.key == identity.key);
-            let in_grace = now.since(identity.not_after) <= OFFLINE_GRACE_MS;
-            match (enrolled, expired) {
+            let known = state.nodes.get(node).filter(|known| known.key == identity.key);
+            // A clock that was behind issues certificates that have long expired once it is right.
+            let valid_until = known.map(|it| it.last_seen).max(Some(identity.not_after));
+            let in_grace =
+                state.certain_time(now).since(valid_until.unwrap_or_default()) <= OFFLINE_GRACE_MS;
+            match (known.is_some(), expired) {
                 (true, false) => Principal::Node(node.clone()),
                 (true, true) if in_grace => Principal::ExpiredNode(node.clone()),
                 (true, true) | (false, _) => Principal::Anonymous,

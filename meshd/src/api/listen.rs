@@ -306,6 +306,10 @@ async fn tls_handshake(
         .map_err(|e| describe(&e))?;
     let is_crowded = shared.handshaking.held_by(&network(address.ip())) > HANDSHAKES_PER_NETWORK;
     let acquire = async {
+        // An operator on the server itself must be able to see why it is overloaded.
+        if !address.ip().is_loopback() || is_crowded {
+            shared.server.liveness.load.admit_handshake().await;
+        }
         let extra = if is_crowded { Some(shared.crowded_handshakes.acquire().await) } else { None };
         (extra, shared.handshakes.acquire().await)
     };

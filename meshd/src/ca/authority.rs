@@ -28,7 +28,7 @@ use super::{Kek, subject};
 /// The lifetime of a root: ten years, in milliseconds.
 const ROOT_LIFE_MS: u64 = 10 * 365 * DAY_MS;
 /// The lifetime of an intermediate: one year, in milliseconds. It is replaced halfway through.
-const INTERMEDIATE_LIFE_MS: u64 = 365 * DAY_MS;
+pub(super) const INTERMEDIATE_LIFE_MS: u64 = 365 * DAY_MS;
 /// The lifetime of a cross-certificate, which exceeds a rotation plus the grace period after it.
 const CROSS_LIFE_MS: u64 = 2 * 365 * DAY_MS;
 const DAY_MS: u64 = 86_400_000;
@@ -133,6 +133,13 @@ impl CaParams<'_> {
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
+        self.intermediates_from(self.now, root, key)
+    }
+
+    /// Like `intermediates`, but they are valid from `start` on.
+    pub(super) fn intermediates_from(
+        &self, start: UnixMillis, root: &CertDer, key: CaKey,
+    ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
         let not_after = self
             .now
             .plus(INTERMEDIATE_LIFE_MS)
@@ -144,7 +151,7 @@ impl CaParams<'_> {
             let common_name = format!("mesh {} CA", role.as_str());
             let uri = SpiffeId::ca(self.trust_domain, role).to_string();
             let mut params = ca_params(&common_name, self.datacenter, &uri, 0)?;
-            set_validity(&mut params, self.now, not_after)?;
+            set_validity(&mut params, start, not_after)?;
             params.use_authority_key_identifier_extension = true;
             let cert = CertDer(params.signed_by(&key, &issuer)?.der().to_vec());
             let key = key.seal(self.kek, &self.name(Some(role)))?;

@@ -135,9 +135,14 @@ impl<'a> Stage<'a> {
     /// # Errors
     /// The errors of `Stage::root`.
     pub fn intermediates(self) -> Result<StageCa1, StageError> {
+        self.intermediates_from(self.params.now)
+    }
+
+    /// Like `intermediates`, but they are valid from `start` on, in case the clock is ahead.
+    pub(crate) fn intermediates_from(self, start: UnixMillis) -> Result<StageCa1, StageError> {
         let CertAuthority { root, root_key, .. } = self.mesh.ca.clone();
         let key = CaKey::open_for(self.params.kek, &self.params.name(None), &root_key, &root)?;
-        let intermediates = self.params.intermediates(&root, key)?;
+        let intermediates = self.params.intermediates_from(start, &root, key)?;
         let next = CertAuthority { root, root_key, intermediates };
         self.check(&next, &[])?;
         let (number, scope) = (self.next_rotation_number(), Scope::Intermediates);

@@ -20,7 +20,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
 use super::LEAF_LIFETIME;
-use super::authority::{CaError, cert_validity};
+use super::authority::{BACKDATE_MS, CaError, INTERMEDIATE_LIFE_MS, cert_validity};
 use super::seal::KeyName;
 
 /// The maximum assumed clock difference between servers: ten minutes.
@@ -40,7 +40,10 @@ pub(crate) fn rules() -> RotationTimings {
 pub(crate) fn intermediates(mesh: &Mesh) -> Result<Vec<CaValidity>, CaError> {
     let validity_of = |(role, intermediate): (&_, &mesh_core::trust::Intermediate)| {
         let name = KeyName { trust_domain: mesh.trust_domain.clone(), role: Some(*role) };
-        cert_validity(&intermediate.cert, &name)
+        let CaValidity { not_before, not_after } = cert_validity(&intermediate.cert, &name)?;
+        // One that was backdated because the clock had leapt is no older for that.
+        let made_at = UnixMillis(not_after.0.saturating_sub(INTERMEDIATE_LIFE_MS + BACKDATE_MS));
+        Ok(CaValidity { not_before: not_before.max(made_at), not_after })
     };
     mesh.ca.intermediates.iter().map(validity_of).collect()
 }

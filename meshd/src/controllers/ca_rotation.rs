@@ -141,8 +141,9 @@ async fn renew(
     }
     let (task_controller, state) = (Arc::clone(controller), Arc::clone(state));
     let staged = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &task_controller.credentials.active_kek(), task_controller.node.now())?
-            .intermediates()
+        let (node, kek) = (&task_controller.node, task_controller.credentials.active_kek());
+        let now = node.now();
+        Stage::new(&state, &kek, now)?.intermediates_from(node.cluster_state().certain_time(now))
     });
     let staged: Result<_, StageError> = match staged.await {
         Ok(staged) => staged,

@@ -462,6 +462,11 @@ impl<'a> AgentStream<'a> {
         let (flows, node) = (&self.distributor.flows, &self.caller.node);
         loop {
             let reports = self.flows.take().await;
+            if self.distributor.liveness.load.sheds_report() {
+                let ack = |it: &FlowReport1| FlowsTaken1 { process: it.process, number: it.number };
+                self.flow_acks.put(reports.iter().map(ack));
+                continue;
+            }
             let state = self.distributor.node.state();
             self.flow_acks.put(flows.ingest_from_agent(&state, node, reports).await?);
         }

@@ -107,7 +107,8 @@ impl OpenIncidents {
             }
         }
         self.0.retain(|subject, open| {
-            let is_over = now.since(open.seen_at) > RECURRENCE_MS;
+            let is_from_future = open.seen_at.since(now) > RESUME_MS;
+            let is_over = is_from_future || now.since(open.seen_at) > RECURRENCE_MS;
             events.extend(is_over.then(|| end(subject, open)));
             !is_over
         });

@@ -36,6 +36,10 @@ pub(super) struct ExchangeHistory {
 
 impl ExchangeHistory {
     pub(super) fn add(&mut self, batch: &Batch, now: UnixMillis) {
+        // After the clock was set back, the history is in the future, and would never age.
+        if self.merged_at > now.plus(MERGE_EVERY_MS) {
+            *self = Self::default();
+        }
         self.known_since.get_or_insert(now);
         for (at, report) in batch {
             // Another server's clock may differ.

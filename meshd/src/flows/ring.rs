@@ -10,10 +10,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use mesh_core::flow::{FlowKey, Flows, Sums};
-use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX};
+use mesh_core::limits::{CLOCK_OFF_MS_MAX, EDGES_MS_MAX, FLOWS_MS_MAX};
 use mesh_core::time::UnixMillis;
 
 /// The retention of the ten-second tier, in milliseconds.
@@ -21,8 +22,10 @@ pub(super) const NOW_MS: u64 = 120_000;
 /// The maximum number of flows with a path in one ten-second or one-minute slot. Further ones are
 /// merged by edge and outcome.
 const PATHS_PER_SLOT_MAX: usize = 1536;
-/// The maximum number of such merged flows in any slot.
+/// The number of such merged flows from which a slot takes no further pair of services. Their calls
+/// count under a catch-all key, of which each outcome has one.
 const EDGES_PER_SLOT_MAX: usize = 4096;
+const CATCH_ALL_KEYS: usize = 4;
 /// Once half of the path capacity is used, one report may take at most this fraction (1/N) of the
 /// rest.
 const REPORT_PART: usize = 8;
@@ -68,6 +71,8 @@ pub(super) type Slot = (Resolution, u64);
 struct SlotData {
     /// Shared with queries, which take a long time to sum them up.
     flows: Arc<Flows>,
+    /// The hashes of the callers and services that have a flow.
+    pairs: BTreeSet<u64>,
     /// The number of flows that have a path.
     paths: usize,
     /// The time of the slot's last report. Not persisted.
@@ -109,8 +114,10 @@ impl SlotData {
         }
         let coarser = key.any_path();
         let edges = self.flows.len() - self.paths;
-        // The last entry is reserved for the catch-all flow.
-        if !self.flows.contains_key(&coarser) && edges + 1 >= EDGES_PER_SLOT_MAX {
+        // A pair that is known keeps all its outcomes, or the shares of its failures would be wrong.
+        let is_known = self.pairs.contains(&pair_of(key));
+        let limit = EDGES_PER_SLOT_MAX + if is_known { EDGES_PER_SLOT_MAX / 4 } else { 0 };
+        if !self.flows.contains_key(&coarser) && edges + CATCH_ALL_KEYS >= limit {
             return Some(key.anybody());
         }
         (coarser != *key).then_some(coarser)
@@ -119,7 +126,8 @@ impl SlotData {
     fn add(&mut self, key: Arc<FlowKey>, sums: &Sums) {
         let (flows, has_path) = (Arc::make_mut(&mut self.flows), key.has_path());
         let before = flows.len();
-        flows.entry(key).or_default().add(sums);
+        flows.entry(Arc::clone(&key)).or_default().add(sums);
+        self.pairs.extend((flows.len() > before).then(|| pair_of(&key)));
         self.paths += if has_path { flows.len() - before } else { 0 };
     }
 }
@@ -236,6 +244,10 @@ impl FlowRing {
     }
 }
 
+fn pair_of(key: &FlowKey) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((&key.src, &key.dst))
+}
+
 /// Returns the interned copy of `key`.
 fn intern(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
     if let Some(known) = keys.get(key) {
@@ -246,16 +258,18 @@ fn intern(keys: &mut BTreeSet<Arc<FlowKey>>, key: &FlowKey) -> Arc<FlowKey> {
     key
 }
 
-/// Returns whether a slot is older than its tier's retention.
+/// Returns whether a slot is older than its tier's retention, or was counted by a clock that was
+/// ahead.
 fn is_expired((resolution, slot): Slot, now: UnixMillis) -> bool {
     let end = (slot + 1).saturating_mul(resolution.step_ms());
     now.0.saturating_sub(end) >= resolution.span_ms()
+        || end.saturating_sub(now.0) > resolution.step_ms() + CLOCK_OFF_MS_MAX
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-    use mesh_core::flow::Verdict;
+    use mesh_core::flow::{Class, Outcome, Verdict};
     use proptest::prelude::*;
 
     use super::*;
@@ -334,7 +348,9 @@ mod tests {
         ring.slots.values().all(|data| {
             let paths = data.flows.keys().filter(|key| key.has_path()).count();
             let edges = data.flows.len() - paths;
-            paths == data.paths && paths <= PATHS_PER_SLOT_MAX && edges <= EDGES_PER_SLOT_MAX
+            paths == data.paths
+                && paths <= PATHS_PER_SLOT_MAX
+                && edges <= EDGES_PER_SLOT_MAX / 4 * 5
         })
     }
 
@@ -349,10 +365,34 @@ mod tests {
             ring.add(NOW, NOW, &[calls_of(&format!("s{number}"), "", 1)]);
         }
         assert!(holds_invariants(&ring));
-        let full = |data: &SlotData| data.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
+        let size = PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX - CATCH_ALL_KEYS + 1;
+        let full = |data: &SlotData| data.flows.len() == size;
         assert_eq!(ring.slots.values().filter(|data| full(data)).count(), 2);
         assert_eq!(calls(&ring, 1_800_000, true), (Resolution::OneMinute, paths + callers));
         assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::FiveMinutes, paths + callers));
+    }
+
+    #[test]
+    fn full_slot_hides_no_failure() {
+        let mut ring = FlowRing::default();
+        let failure = |src: &str| FlowKey { class: Class::Server, ..flow(src, "").edge() };
+        for number in 0..EDGES_PER_SLOT_MAX {
+            ring.add(NOW, NOW, &[calls_of(&format!("s{number}"), "", 1)]);
+        }
+        ring.add(NOW, NOW, &[(failure("s1"), sums(3)), (failure("late"), sums(5))]);
+        for data in ring.slots.values() {
+            let failed = data.flows.iter().filter(|(key, _)| key.outcome() == Outcome::Failed);
+            let failed = Vec::from_iter(failed.map(|(key, sums)| (key.src.as_str(), sums.calls)));
+            assert_eq!(failed, [("other", 5), ("s1", 3)]);
+        }
+    }
+
+    #[test]
+    fn slots_of_a_clock_that_was_ahead_are_dropped() {
+        let (mut ring, later) = (FlowRing::default(), NOW.plus(3_600_000));
+        ring.add(later, later, &[calls_of("web", "/a", 1)]);
+        ring.expire(NOW);
+        assert_eq!(ring.len(), 0);
     }
 
     #[test]

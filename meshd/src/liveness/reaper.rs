@@ -29,7 +29,8 @@ pub(super) async fn reap_nodes(tracker: &LivenessTracker, leases: &mut Leases, n
         return;
     }
     leases.reap_checked_at = Some(now.tick);
-    for removal in due_removals(&tracker.node.state(), now.wall, tracker.forget_after) {
+    let state = tracker.node.cluster_state();
+    for removal in due_removals(&state, state.certain_time(now.wall), tracker.forget_after) {
         let (count, enrolment) = (removal.nodes.len(), removal.enrolment);
         tracing::info!(
             count,

@@ -64,6 +64,12 @@ impl Rebalancer {
         *last = now;
     }
 
+    /// Returns whether a server has just stopped reporting, so that its agents are yet to notice.
+    pub(super) fn has_lost_a_server(&self, now: Tick) -> bool {
+        let reporting = self.reporting.lock().unpoisoned();
+        reporting.values().any(|(_, last)| now.since(*last) > PAUSE_MAX_MS / 2)
+    }
+
     /// Returns the agent counts per server. Called on the leader.
     pub(super) fn agent_counts(&self, tracker: &LivenessTracker, now: Tick) -> AgentCounts {
         let settled = tracker.rules.ttl * SETTLED_LEASES;

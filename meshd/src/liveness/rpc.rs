@@ -22,6 +22,8 @@ const CALL_MAX: Duration = Duration::from_secs(5);
 
 /// The RPC that reports a server's agents to the leader.
 pub(crate) const HEARTBEATS: &str = "heartbeats";
+/// The RPC with which a server tells the leader that it is overloaded.
+pub(crate) const BUSY: &str = "busy";
 /// The RPC that fetches all agents from the leader.
 pub(crate) const AGENTS: &str = "agents";
 /// The RPC that asks the leader whether a node has two live agents.

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::catalog::Liveness;
 use mesh_core::command::CommandKind;
 use mesh_core::name::ServerName;
 use mesh_core::trust::Principal;
@@ -17,7 +18,7 @@ use tokio::time::MissedTickBehavior;
 use super::agents::AgentReport;
 use super::leases::{Leases, Moment, liveness_changes};
 use super::rebalance::AgentCounts;
-use super::rpc::{HEARTBEATS, heartbeat_bodies};
+use super::rpc::{BUSY, HEARTBEATS, heartbeat_bodies};
 use super::{LivenessTracker, leader_reachability, reaper};
 use crate::rpc_codec::decode_rpc;
 
@@ -94,6 +95,9 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     if state.mesh.is_none() {
         return;
     }
+    if tracker.load.is_high() || tracker.rebalancer.has_lost_a_server(tracker.agents.now()) {
+        tracker.hold_expiries();
+    }
     leases.last_heartbeats = tracker.agents.last_heartbeats();
     let now = Moment { tick: tracker.agents.now(), wall: clock::now() };
     tracker.agents.expire_remote(now.tick, rules.ttl);
@@ -101,7 +105,13 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     reaper::reap_nodes(tracker, leases, now).await;
     reaper::forget_vanished(tracker, leases, now).await;
     leases.groups = tracker.node.cluster_state().groups().clone();
-    let Some(set) = liveness_changes(rules, now, leases, &state) else { return };
+    let Some(mut set) = liveness_changes(rules, now, leases, &state) else { return };
+    if tracker.holds_expiries(now.tick) {
+        set.nodes.retain(|_, liveness| *liveness == Liveness::Alive);
+    }
+    if set.nodes.is_empty() && set.seen.is_empty() {
+        return;
+    }
     for (node, liveness) in &set.nodes {
         tracing::info!(%node, liveness = %words(liveness), "the lease of a node changed");
     }
@@ -127,6 +137,10 @@ fn prune(tracker: &LivenessTracker) {
 /// Reports changed agents to the leader. An empty report is sent too, because it shows that this
 /// server can take over agents.
 async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
+    if tracker.load.is_high() {
+        // A leader of an earlier release does not know this call.
+        let _ = tracker.node.call(leader, BUSY, Default::default(), SEEN_CALL_MAX).await;
+    }
     loop {
         let agents = tracker.agents.take_changes(SEEN_BATCH);
         let last = agents.len() < SEEN_BATCH;

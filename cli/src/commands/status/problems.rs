@@ -337,6 +337,14 @@ mod tests {
             "between 10.0.0.1:7301 and",
         ),
         (
+            |s| {
+                let health = s.servers[0].info.health.as_mut().unwrap();
+                (health.well, health.for_ms, health.behind) = (false, 12_000, 37);
+            },
+            "ctl-1: it responds, but has not kept up with the log for 12s (behind by 37)",
+            "mesh server add ctl-1",
+        ),
+        (
             |s| make_unreachable(&mut s.servers[0]),
             "ctl-1: no response from 10.0.0.1:7300: no",
             "start meshd",

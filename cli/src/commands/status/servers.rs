@@ -15,7 +15,9 @@ const CUT_OFF_MS: u64 = 5_000;
 
 /// Returns the servers' problems other than a lost quorum and diverged state.
 pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Problem> {
-    let lost = servers.iter().filter_map(|server| unreachable(server).or_else(|| cut_off(server)));
+    let lost = servers.iter().filter_map(|server| {
+        unreachable(server).or_else(|| cut_off(server)).or_else(|| stuck(server))
+    });
     let backups = servers.iter().filter_map(|server| {
         let backups = server.status.as_ref()?.backups.as_ref()?;
         backup_problem(&server.info.name, backups, now)
@@ -43,6 +45,21 @@ fn cut_off(server: &QueriedServer) -> Option<Problem> {
             coarse(silent_ms)
         );
         let fix = format!("unless it has just started, check the network between {at} and the Raft ports of the other servers");
+        Problem::new(text, &fix).with_advice(format!("; {fix}"))
+    })
+}
+
+/// Returns a problem if a voter responds to the leader, but does not keep up with the log.
+fn stuck(server: &QueriedServer) -> Option<Problem> {
+    let (name, health) = (&server.info.name, server.info.health.as_ref()?);
+    let is_stuck = !health.well && health.behind > 0 && health.silent_ms < CUT_OFF_MS;
+    (is_stuck && server.info.voter && health.for_ms >= CUT_OFF_MS).then(|| {
+        let text = format!(
+            "{name}: it responds, but has not kept up with the log for {} (behind by {}), so it cannot stand in for another server",
+            coarse(health.for_ms),
+            health.behind
+        );
+        let fix = format!("check its disk and `journalctl -u meshd` there; if that does not help, run `mesh server add {name}` and join it again");
         Problem::new(text, &fix).with_advice(format!("; {fix}"))
     })
 }

@@ -33,6 +33,9 @@ pub const SITE_LOGIN: &str = "site_login";
 /// The kind of condition with which servers report a host that has traffic, but no lease.
 pub const STILL_SERVING: &str = "still_serving";
 
+/// The kind of condition with which a server reports that it has dropped reports of traffic.
+pub const SERVER_OVERLOADED: &str = "server_overloaded";
+
 /// The kind of condition with which an agent reports that it cannot register its instances.
 pub const REGISTRATION_FAILED: &str = "registration_failed";
 

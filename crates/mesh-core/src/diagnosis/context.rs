@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::causes::Observed;
 use super::chains::SymptomGraph;
 use super::changes::Changes;
-use super::{AgentWarning, DISK_FULL, STILL_SERVING, headline, revocations};
+use super::{AgentWarning, DISK_FULL, SERVER_OVERLOADED, STILL_SERVING, headline, revocations};
 use crate::api::{Severity, TrafficProblem};
 use crate::catalog::{Health, Liveness};
 use crate::evidence::{AttemptOutcome, Change, Fact, FactKind, Symptom};
@@ -159,7 +159,8 @@ pub(super) fn is_unplanned(
     let state = observed.state;
     let hosts = BTreeSet::from_iter(state.instances(caller).map(|instance| &instance.node));
     // The agents of older releases, and those that have no connection, report nothing.
-    let can_tell = observed.agents.iter().any(|it| it.connected && hosts.contains(&it.node));
+    let can_tell = observed.agents.iter().any(|it| it.connected && hosts.contains(&it.node))
+        && observed.conditions.iter().all(|it| it.condition.kind != SERVER_OVERLOADED);
     let is_drained =
         hosts.iter().all(|node| state.nodes.get(*node).is_some_and(|it| it.drained.is_some()));
     let (from, to) = (silent.since.0.saturating_sub(PLANNED_MS), silent.since.plus(HEARD_MS));

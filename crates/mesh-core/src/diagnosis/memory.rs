@@ -89,7 +89,7 @@ impl IncidentMemory {
             } else {
                 RECURRENCE_MS
             };
-            now.since(known.seen_at) <= kept_ms && !(key.kind.is_none() && is_replaced)
+            now.0.abs_diff(known.seen_at.0) <= kept_ms && !(key.kind.is_none() && is_replaced)
         });
         for mut incident in current {
             let key = IncidentKey::of(&incident);
@@ -182,9 +182,9 @@ impl IncidentMemory {
 
 impl Remembered {
     /// Returns whether `incident`, which has the same subject, is another fault: errors after a
-    /// lack of endpoints, for example, or delays after errors.
+    /// lack of endpoints, for example, delays after errors, or loss on another link of a host.
     fn is_other_than(&self, incident: &Incident, now: UnixMillis) -> bool {
-        let nature = |it: &Incident| (it.may_return, it.is_delay);
+        let nature = |it: &Incident| (it.may_return, it.is_delay, it.other_end.clone());
         let has_ended = self.is_quiet && now.since(self.seen_at) > RECURRENCE_MS / 2;
         nature(&self.incident) != nature(incident) && (has_ended || self.is_repaired)
     }

@@ -18,7 +18,7 @@ use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
 
 /// The most edges, routes and instances that are followed, each. Further ones are not judged.
-const TRACKS_MAX: usize = 50_000;
+pub(super) const TRACKS_MAX: usize = 50_000;
 const ROUTES_PER_EDGE_MAX: usize = 128;
 /// A route or an instance is forgotten after this long without traffic.
 const IDLE_MS: u64 = 3_600_000;
@@ -36,6 +36,8 @@ const CALLS_MAX: usize = 10_000;
 const SIZED_COUNT_MIN: u64 = 10;
 /// After the servers have not run for this long, only the rates of edges are still usual.
 const STALE_MS: u64 = 86_400_000;
+/// What was learned before the clock was set back this far is in the future, and would never age.
+const SET_BACK_MS: u64 = 60_000;
 
 const HALF_HOUR_MS: u64 = 1_800_000;
 
@@ -85,6 +87,9 @@ impl Monitor {
     /// Creates a monitor that starts from what another has learned.
     pub fn resume(baselines: Baselines, now: UnixMillis) -> Self {
         let mut monitor = Self { stepped_at: now, ..Self::default() };
+        if baselines.at > now.plus(SET_BACK_MS) {
+            return monitor;
+        }
         let is_stale = now.since(baselines.at) > STALE_MS;
         let track = |past| Track::resume(if is_stale { Past::default() } else { past }, now);
         for EdgeBaseline { src, dst, is_tcp, mut pace, total, routes } in baselines.edges {
@@ -159,6 +164,9 @@ impl Monitor {
 
     /// Judges what has been added. Call it about once a second.
     pub fn step(&mut self, now: UnixMillis) {
+        if self.stepped_at > now.plus(SET_BACK_MS) {
+            *self = Self::default();
+        }
         let before = std::mem::replace(&mut self.stepped_at, now);
         if now.0 / HALF_HOUR_MS != before.0 / HALF_HOUR_MS {
             self.served[1] = std::mem::take(&mut self.served[0]);
@@ -243,6 +251,17 @@ impl Monitor {
             has_new_replies: edge.has_new_replies(),
         });
         calls.collect()
+    }
+
+    /// Returns what it follows no more of, if it has reached a limit.
+    pub fn reached_limit(&self) -> Option<String> {
+        let counts = [
+            (self.edges.len(), "pairs of services"),
+            (self.route_count, "routes"),
+            (self.instance_count, "instances"),
+        ];
+        let (_, what) = counts.into_iter().find(|(count, _)| *count >= TRACKS_MAX)?;
+        Some(format!("{TRACKS_MAX} {what}"))
     }
 
     /// Returns the exchanges of each instance in the last 30 to 60 minutes.

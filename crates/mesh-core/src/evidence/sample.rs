@@ -196,6 +196,13 @@ impl ExchangeReport {
         for InstanceSample { dst, node, instance, sample } in self.instances {
             Sample::add(instances.entry((dst, node, instance)).or_default(), &sample);
         }
+        Self::of_sums(routes, instances)
+    }
+
+    /// Returns the sums in reports within the limits.
+    pub(super) fn of_sums(
+        routes: BTreeMap<(String, ServiceName, String), Sample>, instances: super::InstanceSamples,
+    ) -> Vec<Self> {
         let count = routes.len().max(instances.len()).div_ceil(Self::ENTRIES_MAX);
         let mut parts = vec![Self::default(); count];
         for (at, ((src, dst, route), sample)) in routes.into_iter().enumerate() {

@@ -55,6 +55,7 @@ impl ClusterState {
         let needs_earlier = !self.extensions.instance_attributes.is_empty()
             || matches!(kind, CommandKind::RemoveNode1(_));
         let (earlier, revision) = (needs_earlier.then(|| self.clone()), self.revision);
+        let earlier_clock = self.clock;
         let author = (command.at, &command.by, request);
         let outcome = match self.check_admissible(command) {
             Ok(()) => self
@@ -67,11 +68,13 @@ impl ClusterState {
             accepted,
             accepted_change: None,
             by: &command.by,
+            at: command.at,
+            earlier_clock,
             has_changed_policy: self.policy.version != before.0,
             has_advanced: self.revision != revision,
             before: earlier.as_ref(),
         };
-        self.finish(before, &finished, command.at);
+        self.finish(before, &finished);
         outcome
     }
 
@@ -104,7 +107,7 @@ impl ClusterState {
 
     fn apply_table_command(&mut self, index: u64, command: &TableCommand) -> Response {
         let (before, TableCommand { at, by, request, change }) = (self.clean_up_trigger(), command);
-        let revision = self.revision;
+        let (revision, earlier_clock) = (self.revision, self.clock);
         let forbidden = || Rejected::Forbidden { by: by.to_string() };
         let permitted = if change.is_permitted(by) { Ok(()) } else { Err(forbidden()) };
         let response = match permitted.and_then(|()| self.check_level(change.feature().level())) {
@@ -117,11 +120,13 @@ impl ClusterState {
             accepted: None,
             accepted_change: Some(change).filter(|_| !matches!(response.0, Outcome::Rejected(_))),
             by,
+            at: *at,
+            earlier_clock,
             has_changed_policy: self.policy.version != before.0,
             has_advanced: self.revision != revision,
             before: None,
         };
-        self.finish(before, &finished, *at);
+        self.finish(before, &finished);
         response
     }
 
@@ -159,11 +164,11 @@ impl ClusterState {
         (self.policy.version, self.clock.0 / CLEAN_UP_EVERY_MS)
     }
 
-    fn finish(&mut self, before: (u64, u64), command: &Finished<'_>, at: UnixMillis) {
+    fn finish(&mut self, before: (u64, u64), command: &Finished<'_>) {
         self.update_index();
         self.notify_tables(command);
         if self.clean_up_trigger() != before {
-            self.clean_up_tables(at);
+            self.clean_up_tables(self.certain_time(command.at));
         }
     }
 }

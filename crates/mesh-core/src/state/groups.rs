@@ -53,7 +53,8 @@ impl Table for Groups {
             }
             (None, _) => return Err(not_found("host group", name)),
         };
-        let mut edit = GroupEdit { core: state.core_mut(), name, group };
+        let doubt = context.before.clock_doubt(context.at);
+        let mut edit = GroupEdit { core: state.core_mut(), name, group, doubt };
         let audit = Some(edit.apply(context, change)?);
         let group = Arc::new(edit.group);
         match change {
@@ -165,6 +166,7 @@ struct GroupEdit<'a> {
     core: &'a mut MeshState,
     name: &'a GroupName,
     group: HostGroup,
+    doubt: super::ClockDoubt,
 }
 
 impl GroupEdit<'_> {
@@ -298,7 +300,7 @@ impl GroupEdit<'_> {
     /// Drops the entries of hosts whose certificates have expired, and checks that there is room.
     fn check_deny_list(&mut self) -> Result<(), Rejected> {
         let before = self.core.revoked.len();
-        self.core.drop_stale_revocations();
+        self.core.drop_stale_revocations(self.doubt);
         if self.core.revoked.len() != before {
             self.core.trust_modified = self.core.revision;
         }

@@ -40,7 +40,7 @@ pub(super) trait Table {
     fn after_command(_state: &mut ClusterState, _command: &Finished<'_>) {}
 
     /// Removes what is unused or has expired at `now`. It runs after each policy change, and in
-    /// each hour of the mesh's clock that has a command.
+    /// each hour of the mesh's clock that has a command. `now` counts no recent leap of the clock.
     fn clean_up(_state: &mut ClusterState, _now: UnixMillis) {}
 }
 
@@ -82,6 +82,9 @@ pub(super) struct Finished<'a> {
     /// The change, if it was accepted and is one of `TableChange`.
     pub(super) accepted_change: Option<&'a TableChange>,
     pub(super) by: &'a Principal,
+    /// The time of the command, and the mesh's clock before it.
+    pub(super) at: UnixMillis,
+    pub(super) earlier_clock: UnixMillis,
     pub(super) has_changed_policy: bool,
     /// Whether the command has raised the revision.
     pub(super) has_advanced: bool,
@@ -176,6 +179,7 @@ tables! {
         for Table: TableChange::Addresses(change) => change;
     super::adoptions::Adoptions { adoptions } for Table: TableChange::Adoption(change) => change;
     super::transparency::TransparentCallers { transparent_callers };
+    super::clock_steps::ClockSteps { clock_doubt };
 }
 
 impl ClusterState {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
+use super::ClockDoubt;
 use super::MeshState;
 use super::apply::{at_most, not_found};
 use crate::catalog::KeyHash;
@@ -189,7 +190,7 @@ impl MeshState {
             return Ok(());
         }
         if self.revoked.len() >= limits::REVOCATIONS_MAX {
-            self.drop_stale_revocations();
+            self.drop_stale_revocations(ClockDoubt::default());
         }
         at_most("number of revocations", self.revoked.len() + 1, limits::REVOCATIONS_MAX)?;
         self.deny(revocation.clone());
@@ -207,7 +208,7 @@ impl MeshState {
     /// A leaf is valid for a day and can be renewed for 90 more, except by a removed node. Entries
     /// for removed nodes therefore last only a day, which suits autoscaled fleets. Identities are
     /// never dropped, because new certificates can be issued for them.
-    pub(super) fn drop_stale_revocations(&mut self) {
+    pub(super) fn drop_stale_revocations(&mut self, doubt: ClockDoubt) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
         let enrolled_serials: BTreeSet<_> =
             self.nodes.values().map(|node| serials_of(&node.key)).collect();
@@ -228,7 +229,7 @@ impl MeshState {
             }
         };
         let is_kept = |revocation: &&Revocation| {
-            self.clock.since(revocation.at) <= retention_ms(&revocation.what)
+            doubt.age(revocation.at, self.clock) <= retention_ms(&revocation.what)
         };
         self.revoked = self.revoked.iter().filter(is_kept).cloned().collect();
     }

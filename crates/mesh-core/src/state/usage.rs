@@ -80,9 +80,10 @@ impl Table for Usage {
 
     /// Drops the grants of expired periods, and the positions of removed nodes.
     fn clean_up(state: &mut ClusterState, at: UnixMillis) {
+        let doubted_ms = state.clock.since(state.certain_time(state.clock));
         let (core, ledger) = (&state.core, &mut state.extensions.usage);
         if ledger.current_at.is_some() {
-            ledger.mark_current(core.revision.epoch, at);
+            ledger.mark_current(core.revision.epoch, at.plus(doubted_ms));
         }
         ledger.forget_nodes(at, |node| core.nodes.contains_key(node));
         for key in ledger.grants.clone().keys() {

@@ -59,7 +59,8 @@ impl Table for WithdrawnKeys {
     }
 
     fn clean_up(state: &mut ClusterState, _now: UnixMillis) {
-        let (now, keys) = (state.clock, &mut state.extensions.withdrawn_keys);
+        let now = state.certain_time(state.clock);
+        let keys = &mut state.extensions.withdrawn_keys;
         let mut by_age: Vec<_> = keys.iter().map(|(key, at)| (*at, *key)).collect();
         by_age.sort_unstable();
         let expired = by_age.partition_point(|(at, _)| now.since(*at) > KEPT_MS);

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use mesh_core::trust::Bundle;
 
 use super::ClientError;
-use crate::limits::client::KEEP_ALIVE;
+use crate::limits::client::{KEEP_ALIVE, KEEP_ALIVE_MAX};
 use crate::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 
 /// The state shared by the clones of a client.
@@ -85,7 +85,7 @@ fn make_http(
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .http2_keep_alive_timeout(KEEP_ALIVE)
+        .http2_keep_alive_timeout(KEEP_ALIVE_MAX)
         .build()
         .map_err(ClientError::Setup)?;
     Ok(HttpClientState { svid, bundle, client })

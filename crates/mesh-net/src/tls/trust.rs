@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use mesh_core::catalog::KeyHash;
@@ -23,6 +24,7 @@ pub struct TrustStore {
     /// This mesh's own.
     own: ArcSwap<PreparedBundle>,
     peers: ArcSwap<Vec<TrustedPeer>>,
+    admits_long_expired: AtomicBool,
 }
 
 /// Another mesh, whose services may use the data path.
@@ -77,7 +79,23 @@ impl TrustStore {
     }
 
     fn without_peers(own: PreparedBundle) -> Arc<Self> {
-        Arc::new(Self { own: ArcSwap::from_pointee(own), peers: ArcSwap::default() })
+        let (own, peers) = (ArcSwap::from_pointee(own), ArcSwap::default());
+        Arc::new(Self { own, peers, admits_long_expired: AtomicBool::new(false) })
+    }
+
+    /// Lets a node whose certificate has expired complete a handshake to renew it, however long ago
+    /// that was. The caller must then enforce the grace period.
+    pub fn admit_long_expired_nodes(&self) {
+        self.admits_long_expired.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns for how long after its expiry a node's certificate passes a handshake for renewal.
+    pub(super) fn grace_ms(&self) -> u64 {
+        if self.admits_long_expired.load(Ordering::Relaxed) {
+            u64::MAX
+        } else {
+            super::OFFLINE_GRACE_MS
+        }
     }
 
     /// Uses `bundle` for all later handshakes. On error, the current bundle is kept.

@@ -36,7 +36,7 @@ fn verify(store: &TrustStore, presented: &PresentedChain<'_>) -> Result<PeerIden
         let expected = trusted.bundle.trust_domain.clone();
         return Err(TlsError::TrustDomain { id: leaf.id, expected });
     }
-    let (at, expired) = verification_time(&leaf, presented)?;
+    let (at, expired) = verification_time(&leaf, presented, store.grace_ms())?;
     if let Some(by) = trusted.revoked_by(&leaf.id, &leaf.key, &leaf.serial) {
         return Err(TlsError::Revoked { id: leaf.id, by });
     }
@@ -104,7 +104,7 @@ fn verify_under_roots(
     roots: &[TrustAnchor<'_>], presented: &PresentedChain<'_>,
 ) -> Result<PeerIdentity, TlsError> {
     let leaf = bounded_leaf(presented)?;
-    let (at, expired) = verification_time(&leaf, presented)?;
+    let (at, expired) = verification_time(&leaf, presented, OFFLINE_GRACE_MS)?;
     verify_chain(&leaf, presented, roots, at, &|_| None)?;
     Ok(leaf.into_peer(expired, presented.intermediates))
 }
@@ -120,14 +120,18 @@ fn bounded_leaf(presented: &PresentedChain<'_>) -> Result<Leaf, TlsError> {
     Leaf::parse(presented.leaf)
 }
 
-/// Returns the time at which to verify the chain, and whether the leaf has expired.
+/// Returns the time at which to verify the chain, and whether the leaf is out of date.
 ///
-/// A node certificate that expired within the grace period is verified as of its last valid second,
-/// so that the node can renew.
+/// So that a node can renew, its certificate is verified as of its last valid second if it expired
+/// within `grace_ms`, and as of its first if a clock that was ahead has issued it.
 fn verification_time(
-    leaf: &Leaf, presented: &PresentedChain<'_>,
+    leaf: &Leaf, presented: &PresentedChain<'_>, grace_ms: u64,
 ) -> Result<(UnixTime, bool), TlsError> {
     let now = UnixMillis(presented.now.as_secs().saturating_mul(1000));
+    let may_renew = presented.allow_expired && leaf.role == CaRole::Node;
+    if now < leaf.not_before && may_renew {
+        return Ok((UnixTime::since_unix_epoch(Duration::from_millis(leaf.not_before.0)), true));
+    }
     if now < leaf.not_before {
         return Err(TlsError::NotYetValid {
             id: leaf.id.clone(),
@@ -138,10 +142,7 @@ fn verification_time(
     if now <= leaf.not_after {
         return Ok((presented.now, false));
     }
-    let in_grace = presented.allow_expired
-        && leaf.role == CaRole::Node
-        && now.since(leaf.not_after) <= OFFLINE_GRACE_MS;
-    if !in_grace {
+    if !may_renew || now.since(leaf.not_after) > grace_ms {
         return Err(TlsError::Expired { id: leaf.id.clone(), not_after: leaf.not_after, now });
     }
     let seconds = (leaf.not_after.0 / 1000).saturating_sub(1);

@@ -175,7 +175,7 @@ async fn unknown_credentials_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_requires_the_recorded_key() {
     let world = TestServer::new().await;
-    let state = world.server.node.state();
+    let state = world.server.node.cluster_state();
     let mesh = state.mesh.clone().unwrap();
     let server = state.servers.values().next().unwrap();
     let (domain, dc) = (&mesh.trust_domain, &mesh.datacenter);

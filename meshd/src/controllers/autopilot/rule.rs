@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use mesh_core::name::ServerName;
 use mesh_raft::majority::{QuorumCount, VoterStatus};
 
-/// A server that has not responded for this long is unhealthy. This spans many heartbeats, even
-/// with `wan`.
+/// A server that has not responded for this long, or has stored none of the entries that it lacks,
+/// is unhealthy. This spans many heartbeats, even with `wan`.
 pub(crate) const SILENT_MS_MAX: u64 = 5_000;
 /// A server only counts towards the quorum for a change if it responded within this time. This
 /// spans a few heartbeats, even with `wan`.
@@ -56,6 +56,8 @@ pub(crate) struct ObservedServer {
     pub(crate) last_contact_ms: Option<u64>,
     /// The number of log entries that the server lacks.
     pub(crate) lag: u64,
+    /// The index of the last entry that it has stored.
+    pub(crate) stored: u64,
     /// Whether the server supports the active feature level.
     pub(crate) supports_level: bool,
 }
@@ -69,6 +71,8 @@ pub(crate) struct HealthRecord {
     pub(crate) since_ms: u64,
     /// When the server last responded, or when it was first observed.
     pub(crate) last_contact_at_ms: u64,
+    /// The last entry that it has stored, and when it last stored one or lacked none.
+    progress: (u64, u64),
 }
 
 /// The leader's health records of the servers, by Raft ID.
@@ -106,11 +110,17 @@ impl HealthHistory {
             // A server that has never responded is not healthy merely because it was only just
             // discovered.
             let has_responded = server.last_contact_ms.is_some();
-            let healthy =
-                has_responded && !silent && server.lag <= BEHIND_MAX && server.supports_level;
+            let stalled = previous.map(|it| it.progress).filter(|it| it.0 == server.stored);
+            let progress = stalled.filter(|_| server.lag > 0).unwrap_or((server.stored, now));
+            let keeps_up =
+                server.lag <= BEHIND_MAX && now.saturating_sub(progress.1) <= SILENT_MS_MAX;
+            let healthy = has_responded && !silent && keeps_up && server.supports_level;
             let same = previous.filter(|previous| previous.healthy == healthy);
             let since_ms = same.map_or(now, |previous| previous.since_ms);
-            self.0.insert(server.id, HealthRecord { healthy, since_ms, last_contact_at_ms });
+            self.0.insert(
+                server.id,
+                HealthRecord { healthy, since_ms, last_contact_at_ms, progress },
+            );
         }
     }
 }

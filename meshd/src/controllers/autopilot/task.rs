@@ -178,6 +178,7 @@ async fn observe_servers(autopilot: &Autopilot) -> Vec<ObservedServer> {
             has_record: true,
             last_contact_ms: is_reachable.then_some(0),
             lag: 0,
+            stored: 0,
             supports_level: record.feature_level >= state.feature_level,
         }
     });
@@ -197,6 +198,7 @@ fn observe_member(state: &MeshState, member: &Member, leader_index: u64) -> Obse
         has_record: record.is_some(),
         last_contact_ms,
         lag: leader_index.saturating_sub(member.matched.unwrap_or(0)),
+        stored: member.matched.unwrap_or(0),
         supports_level: record.is_none_or(|record| record.feature_level >= state.feature_level),
     }
 }
@@ -227,7 +229,7 @@ async fn publish_health(
     let Observations { health: history, states } = observations;
     let healths = servers.iter().filter_map(|server| Some((server, history.of(server.id)?)));
     let probes = healths.map(async |(server, health)| {
-        let HealthRecord { healthy, since_ms, last_contact_at_ms } = health;
+        let HealthRecord { healthy, since_ms, last_contact_at_ms, .. } = health;
         let should_probe = healthy && server.role != MemberRole::NonMember;
         let probe = if should_probe {
             probe_server(autopilot, server).await

@@ -26,6 +26,7 @@ fn seen(id: u64, part: MemberRole) -> ObservedServer {
         has_record: on_record,
         last_contact_ms: heard_ms,
         lag: 0,
+        stored: 0,
         supports_level: speaks,
     }
 }
@@ -53,6 +54,22 @@ fn changes_over(all: &[ObservedServer], seconds: u64) -> Vec<(u64, AutopilotChan
         made.extend(change.map(|change| (second, change)));
     }
     made
+}
+
+#[test]
+fn server_that_responds_but_stores_nothing_is_unhealthy() {
+    let mut history = HealthHistory::default();
+    // The entries that it lacks and has stored, for ten seconds each.
+    let cases = [(0, 0, true), (3, 1, true), (3, 0, false), (0, 0, true)];
+    let (mut now, mut stored) = (0, 0);
+    for (lag, per_second, is_healthy) in cases {
+        for _ in 0..10 {
+            (now, stored) = (now + 1000, stored + per_second);
+            let servers = [voter(1), voter(2), ObservedServer { lag, stored, ..voter(3) }];
+            next_change(&mut history, now, &servers, &RULES);
+        }
+        assert_eq!(history.of(3).unwrap().healthy, is_healthy, "{lag}, {per_second}");
+    }
 }
 
 #[test]

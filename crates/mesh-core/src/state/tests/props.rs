@@ -37,7 +37,8 @@ proptest! {
     #[test]
     fn any_log_preserves_state_invariants(words in log()) {
         run(&words, |before, after, outcome| {
-            assert!(before.revision <= after.revision && before.clock <= after.clock);
+            assert!(before.revision <= after.revision);
+            assert!(before.certain_time(before.clock) <= after.clock);
             assert!(before.server_id_last <= after.server_id_last);
             assert!(before.policy.version <= after.policy.version);
             assert!(before.trust_modified <= after.trust_modified);
