@@ -124,7 +124,7 @@ impl Events {
         let (now, mut buffer) = (clock::now(), self.lock());
         let (recent, reason) = (&mut buffer.registration_rejections, reason.chars());
         let reason: String = reason.take(TEXT_BYTES_MAX).collect();
-        recent.retain(|(at, ..)| now.since(*at) <= REFUSED_EVERY_MS);
+        recent.retain(|(at, ..)| now.0.abs_diff(at.0) <= REFUSED_EVERY_MS);
         let is_repeat = recent.iter().any(|(_, known, text)| known == node && *text == reason);
         if !is_repeat && recent.len() < REGISTRATION_REJECTIONS_MAX {
             recent.push_back((now, node.clone(), reason.clone()));
@@ -137,7 +137,8 @@ impl Events {
     pub(crate) fn should_audit_tap_denial(&self, principal: &Principal) -> bool {
         let (now, mut buffer) = (clock::now(), self.lock());
         let (tap_denials, principal) = (&mut buffer.tap_denials, principal.to_string());
-        while tap_denials.front().is_some_and(|(at, _)| now.since(*at) > TAP_DENIAL_EVERY_MS) {
+        while tap_denials.front().is_some_and(|(at, _)| now.0.abs_diff(at.0) > TAP_DENIAL_EVERY_MS)
+        {
             tap_denials.pop_front();
         }
         let is_new = tap_denials.len() < TAP_DENIALS_MAX
@@ -182,7 +183,7 @@ impl Events {
 /// Returns whether another event may be recorded at `now`, given the recent ones in `recent`, and
 /// counts it if so.
 fn allow_event(recent: &mut VecDeque<UnixMillis>, now: UnixMillis) -> bool {
-    while recent.front().is_some_and(|at| now.since(*at) > REFUSED_EVERY_MS) {
+    while recent.front().is_some_and(|at| now.0.abs_diff(at.0) > REFUSED_EVERY_MS) {
         recent.pop_front();
     }
     let allowed = recent.len() < REFUSED_MAX;

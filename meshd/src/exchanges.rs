@@ -2,7 +2,8 @@
 //! usual is kept in a file.
 //!
 //! The server that receives a report passes it on to the others once, or in a large mesh a digest,
-//! so that a new leader knows what is usual. Symptoms are read from the leader, so that every server gives the same answer.
+//! so that a new leader knows what is usual. Symptoms are read from the leader, so that every
+//! server gives the same answer.
 
 mod baselines;
 mod history;

@@ -117,6 +117,7 @@ impl Flows {
             }
             report.flows.retain(|(key, _)| may_report(state, node, key));
             self.sightings.note_callers(state, &report, now);
+            self.lock().ring.merge_unplaced(&mut report.flows, now);
             let packed = msgpack::to_vec(&(node, &report)).map_err(|error| error.to_string())?;
             if packed.len() > REPLICATE_BYTES_MAX {
                 return Err("a flow report is too large to replicate".to_owned());

@@ -14,15 +14,18 @@ use mesh_core::remedy;
 use mesh_net::tasks::Stop;
 use mesh_sys::sync::Unpoisoned;
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The mean waits of a task from which reports are shed, and from which connections are paced.
 const SHED_FROM: Duration = Duration::from_millis(50);
 const PACE_FROM: Duration = Duration::from_millis(150);
-/// A wait counts only if the threads were this busy. A paused or crowded machine delays an idle
-/// server too, and shedding would not help it.
+/// A wait counts only if the threads were this busy, and this many reports and handshakes arrive
+/// per
+/// second. A paused or crowded machine delays a small mesh too, and shedding would not help it.
 const BUSY_SHARE_MIN: f64 = 0.75;
+const ARRIVALS_MIN: f64 = 40.0;
 /// The interval between handshakes while they are paced.
 const HANDSHAKE_EVERY: Duration = Duration::from_millis(50);
 /// Status shows a gap for as long as it affects what traffic is judged by.
@@ -32,6 +35,8 @@ const SHOWN_FOR: Duration = Duration::from_secs(120);
 pub(crate) struct Load {
     /// The mean of about the last four waits, in microseconds.
     wait_us: AtomicU64,
+    /// The reports and handshakes since the last measurement.
+    arrivals: AtomicU64,
     /// The reports that were shed, and when the last was.
     shed: Mutex<Option<(u64, Instant)>>,
     handshake_turn: tokio::sync::Mutex<()>,
@@ -45,6 +50,7 @@ impl Load {
 
     /// Returns whether to drop a report unread, and counts it if so.
     pub(crate) fn sheds_report(&self) -> bool {
+        self.arrivals.fetch_add(1, Ordering::Relaxed);
         self.is_high().then(|| self.count_shed(1)).is_some()
     }
 
@@ -57,6 +63,7 @@ impl Load {
 
     /// Waits until a handshake may begin. Cancel safe.
     pub(crate) async fn admit_handshake(&self) {
+        self.arrivals.fetch_add(1, Ordering::Relaxed);
         if self.wait() >= PACE_FROM {
             let _turn = self.handshake_turn.lock().await;
             if self.wait() >= PACE_FROM {
@@ -69,7 +76,8 @@ impl Load {
         let (count, _) =
             self.shed.lock().unpoisoned().filter(|(_, at)| at.elapsed() < SHOWN_FOR)?;
         let message = format!(
-            "meshd is overloaded, and has dropped {count} reports of traffic, so figures of traffic are too low and incidents can be missed; traffic itself is not affected"
+            "meshd is overloaded, and has dropped {count} reports of traffic, so figures of \
+             traffic are too low and incidents can be missed; traffic itself is not affected"
         );
         Some(Condition::warning(SERVER_OVERLOADED, None, message, remedy::add_capacity().into()))
     }
@@ -84,6 +92,7 @@ impl Load {
         let workers = 0..metrics.num_workers();
         let busy = || workers.clone().map(|at| metrics.worker_total_busy_duration(at)).sum();
         let (mut busy_share, mut busy_before): (f64, Duration) = (0.0, busy());
+        let mut arrival_rate = 0.0;
         loop {
             let began = Instant::now();
             tokio::select! {
@@ -91,13 +100,16 @@ impl Load {
                 () = stop.requested() => return Ok(()),
             }
             // A timer's task skips the queue in which other tasks wait.
-            let _ = tokio::spawn(tokio::task::yield_now()).await;
+            JoinSet::from_iter([tokio::task::yield_now()]).join_all().await;
             let (elapsed, busy_now) = (began.elapsed(), busy());
             let spent = busy_now.saturating_sub(std::mem::replace(&mut busy_before, busy_now));
             let share = spent.div_duration_f64(elapsed) / workers.len() as f64;
             busy_share += (share.min(2.0) - busy_share) / 4.0;
             let wait = elapsed.saturating_sub(MEASURE_EVERY).min(4 * PACE_FROM);
-            let wait = if busy_share >= BUSY_SHARE_MIN { wait } else { Duration::ZERO };
+            let arrivals = self.arrivals.swap(0, Ordering::Relaxed) as f64;
+            arrival_rate += (arrivals / elapsed.as_secs_f64() - arrival_rate) / 20.0;
+            let is_own = busy_share >= BUSY_SHARE_MIN && arrival_rate >= ARRIVALS_MIN;
+            let wait = if is_own { wait } else { Duration::ZERO };
             self.wait_us
                 .store(((3 * self.wait() + wait) / 4).as_micros() as u64, Ordering::Relaxed);
         }
@@ -109,7 +121,6 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use mesh_net::tasks::Tasks;
-    use tokio::task::JoinSet;
     use tokio::time::timeout;
 
     use super::*;
@@ -128,10 +139,14 @@ mod tests {
         };
         sleep(5 * MEASURE_EVERY).await;
         assert!(!load.sheds_report() && load.condition().is_none());
-        let work = || async {
-            loop {
-                std::thread::sleep(Duration::from_millis(2));
-                tokio::task::yield_now().await;
+        let work = || {
+            let load = Arc::clone(&load);
+            async move {
+                loop {
+                    std::thread::sleep(Duration::from_millis(2));
+                    load.sheds_report();
+                    tokio::task::yield_now().await;
+                }
             }
         };
         let flood = JoinSet::<()>::from_iter((0..400).map(|_| work()));
@@ -139,6 +154,6 @@ mod tests {
         assert!(load.sheds_report());
         drop(flood);
         becomes(false).await;
-        assert!(load.condition().unwrap().message.contains("dropped 1 reports"));
+        assert!(load.condition().unwrap().message.starts_with("meshd is overloaded"));
     }
 }

@@ -22,6 +22,9 @@ use crate::liveness::{self, LivenessTracker};
 use crate::query::{self, QueryRouter};
 use crate::rpc_codec::{decode_rpc, write};
 
+/// A response, or the text that the caller gets in its place.
+type Reply = Result<Bytes, String>;
+
 /// The subsystems that serve RPCs.
 pub(crate) struct RpcTargets {
     pub(crate) node: Node,
@@ -44,9 +47,7 @@ pub(crate) struct RpcTargets {
 pub(crate) struct PeerRpcHandler(pub(crate) Weak<RpcTargets>, pub(crate) Handle);
 
 impl AppHandler for PeerRpcHandler {
-    fn call<'a>(
-        &'a self, from: ServerName, name: &'a str, body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, String>> {
+    fn call<'a>(&'a self, from: ServerName, name: &'a str, body: Bytes) -> BoxFuture<'a, Reply> {
         async move {
             let targets = self.0.upgrade().ok_or("the server is stopping")?;
             // These are cheap, and must get through to a server that is overloaded.
@@ -65,9 +66,7 @@ impl AppHandler for PeerRpcHandler {
     }
 }
 
-async fn serve(
-    targets: &RpcTargets, from: ServerName, name: &str, body: Bytes,
-) -> Result<Bytes, String> {
+async fn serve(targets: &RpcTargets, from: ServerName, name: &str, body: Bytes) -> Reply {
     if let Some(response) = query::handle_query_rpc(&targets.queries, name, &body).await {
         return response;
     }

@@ -161,7 +161,8 @@ async fn start_with(
     let rpc = rpc_targets(&server);
     server.node.set_app(Arc::new(PeerRpcHandler(Arc::downgrade(&rpc), Handle::current())));
     if credentials::is_due(&svid.current(), clock::now()) && server.node.state().mesh.is_some() {
-        // The server was down for a long time, or its clock was wrong, so its peers may reject the old certificate.
+        // The server was down for a long time, or its clock was wrong, so its peers may reject the
+        // old certificate.
         credentials::renew(&server.credentials).await;
     }
     let tasks = spawn_tasks(&server, listener);

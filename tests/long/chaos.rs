@@ -194,6 +194,10 @@ impl Chaos {
         for one in &broken {
             one.add_failure_windows(&mut self.windows, repair_start, repair_end, alone);
         }
+        // Certificates are replaced, and the data that was dropped meanwhile is a warning.
+        if names.contains("clock") && self.world.converges(RECOVERY_TIMEOUT).is_err() {
+            self.world.say("the warnings of a wrong clock have outlasted a minute");
+        }
         let converged = self.converges(&names);
         self.steps.push(json!({
             "at_s": from.as_secs_f64(),

@@ -21,8 +21,8 @@ const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N]
        mesh-long idle  [--http N] [--tcp N] [--seconds N] [--rounds N] [--out FILE]
        mesh-long scale [--agents N] [--services N] [--instances-per-service N] [--servers N]
                        [--rounds N] [--minutes N] [--away SECONDS] [--idle SECONDS] [--rates N,N]
-                       [--phases idle,reports,policy,endpoints,rates,flap,slow,streams,overload,leader,
-                       servers,agree] [--server-cpu PERCENT] [--out FILE]
+                       [--phases idle,reports,policy,endpoints,rates,flap,slow,streams,overload,
+                       leader,servers,agree] [--server-cpu PERCENT] [--out FILE]
        mesh-long writes [--rounds N] [--seconds N] [--writes N] [--turn-ms N] [--clients N,N] [--out FILE]";
 
 fn main() -> ExitCode {

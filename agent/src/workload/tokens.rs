@@ -256,7 +256,7 @@ fn is_valid(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> b
 fn is_due(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> bool {
     let lifetime = issued.expires_at.since(issued.issued_at);
     !is_valid(issued, settings, now)
-        || now.since(issued.issued_at) >= lifetime / 2
+        || now.0.abs_diff(issued.issued_at.0) >= lifetime / 2
         || settings
             .jwt_issuer
             .as_ref()

@@ -203,7 +203,9 @@ async fn lost_keys(client: &Client, peer: &Datacenter) -> Result<Option<String>,
     let lost = BTreeSet::from_iter(own.map(|key| format!("{}/{}", key.body.set, key.body.name)));
     Ok((!lost.is_empty()).then(|| {
         format!(
-            "the API keys that were created in {peer} will be refused, and its users' logins too: {}; keep the peer until `mesh gateway key list` shows none of its keys that customers need",
+            "the API keys that were created in {peer} will be refused, and its users' logins too: \
+             {}; keep the peer until `mesh gateway key list` shows none of its keys that \
+             customers need",
             names(&Vec::from_iter(lost))
         )
     }))

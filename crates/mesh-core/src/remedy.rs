@@ -91,8 +91,10 @@ remedies! {
     check_path(from, node, address)
         "check the network from {from} to {node}; `ping -c 50 -i 0.2 -q {address}` on {from} shows \
          loss and delay";
-    add_capacity() "this ends by itself after a wave of connections; if it lasts, give the servers more cores, or add servers";
-    split_mesh() "status cannot name the callers and services of these calls: use the agents' metrics in Prometheus, or divide the hosts among peered meshes";
+    add_capacity() "this ends by itself after a wave of connections; if it lasts, give the \
+     servers more cores, or add servers";
+    split_mesh() "status cannot name the callers and services of these calls: use the agents' \
+     metrics in Prometheus, or divide the hosts among peered meshes";
     check_hypervisor() "reduce the load on those hosts, or on the machine that they share";
     raise_memory(service, node)
         "raise the memory limit of {service} on {node}, or find its leak; see `dmesg` there";

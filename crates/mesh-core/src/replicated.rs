@@ -88,7 +88,7 @@ pub struct StateExtensions {
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) adoptions: OrdMap<NodeName, Arc<crate::adoption::HostAdoption>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) clock_doubt: Option<crate::state::ClockDoubt>,
+    pub(crate) clock_doubt: Option<crate::time::ClockDoubt>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }

@@ -47,7 +47,6 @@ mod withdrawn_keys;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub(crate) use clock_steps::ClockDoubt;
 pub use cluster::ClusterState;
 pub use diff::ChangeVisitor;
 pub use events::StateEvent;

@@ -47,6 +47,23 @@ impl UnixMillis {
     }
 }
 
+/// The steps of the mesh's clock that are still in doubt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClockDoubt {
+    /// How far the clock may be ahead.
+    pub(crate) ahead_ms: u64,
+    /// The time right after the last step.
+    pub(crate) stepped_at: UnixMillis,
+}
+
+impl ClockDoubt {
+    /// Returns the time that has certainly passed between `stamp` and `now`.
+    pub(crate) fn age(self, stamp: UnixMillis, now: UnixMillis) -> u64 {
+        now.since(stamp).saturating_sub(if stamp < self.stepped_at { self.ahead_ms } else { 0 })
+    }
+}
+
 /// Formats a sequence of timestamps, reusing the previous text where possible.
 #[derive(Clone, Debug, Default)]
 pub struct TimestampFormatter {

@@ -21,7 +21,8 @@ const OTHER: &[u8] = b"other";
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "another meshd with this server's identity runs at {0}, so this one is a clone: empty its data directory, and join it under a new name with `mesh server add`"
+    "another meshd with this server's identity runs at {0}, so this one is a clone: empty its \
+     data directory, and join it under a new name with `mesh server add`"
 )]
 struct Cloned(String);
 

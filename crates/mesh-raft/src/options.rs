@@ -117,7 +117,8 @@ impl Options {
             // This covers a small snapshot. `transfer_allowance` adds time for larger ones.
             install_snapshot_timeout: 10_000 * factor,
             api_channel_size: Some(4096),
-            // A follower that was reverted to a snapshot of its machine gets the lost entries again.
+            // A follower that was reverted to a snapshot of its machine gets the lost entries
+            // again.
             allow_log_reversion: Some(true),
             // A leader sends entries before its own disk has them, so after a restart it must not
             // resume its term. It would assign the same log IDs to different entries, and serve

@@ -54,9 +54,13 @@ pub(crate) fn limit_conditions(server: &Server) -> Vec<Condition> {
     let warning = |text| Condition::warning(TRAFFIC_LIMIT, None, text, remedy::split_mesh().into());
     let of_flows = (merged > 0).then(|| {
         let text = format!(
-            "{merged} recent calls exceed the limits of flows, and count as from and to `{OTHER}`; {failed} of them failed or were refused"
+            "{merged} recent calls exceed the limits of flows, and count as from and to \
+             `{OTHER}`; {failed} of them failed or were refused"
         );
-        if failed > merged / 20 { warning(text) } else { Condition::notice(TRAFFIC_LIMIT, None, text) }
+        match failed > merged / 20 {
+            true => warning(text),
+            false => Condition::notice(TRAFFIC_LIMIT, None, text),
+        }
     });
     let of_exchanges = server.exchanges.reached_limit().map(|limit| {
         warning(format!("the servers follow {limit}, and find no incidents in further ones"))

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use mesh_core::flow::{FlowKey, Flows, Sums};
+use mesh_core::flow::{FlowKey, Flows, Outcome, Sums};
 use mesh_core::limits::{CLOCK_OFF_MS_MAX, EDGES_MS_MAX, FLOWS_MS_MAX};
 use mesh_core::time::UnixMillis;
 
@@ -114,7 +114,8 @@ impl SlotData {
         }
         let coarser = key.any_path();
         let edges = self.flows.len() - self.paths;
-        // A pair that is known keeps all its outcomes, or the shares of its failures would be wrong.
+        // A pair that is known keeps all its outcomes, or the shares of its failures would be
+        // wrong.
         let is_known = self.pairs.contains(&pair_of(key));
         let limit = EDGES_PER_SLOT_MAX + if is_known { EDGES_PER_SLOT_MAX / 4 } else { 0 };
         if !self.flows.contains_key(&coarser) && edges + CATCH_ALL_KEYS >= limit {
@@ -165,6 +166,23 @@ impl FlowRing {
                 }
             }
         }
+    }
+
+    /// Merges the successful flows of a report at `now` whose paths have no place any more. In a
+    /// large mesh that is most of them, and every other server is spared the work.
+    pub(super) fn merge_unplaced(&self, reported: &mut Vec<(FlowKey, Sums)>, now: UnixMillis) {
+        let slot = (Resolution::OneMinute, now.0 / Resolution::OneMinute.step_ms());
+        let Some(full) = self.slots.get(&slot).filter(|it| it.paths >= PATHS_PER_SLOT_MAX) else {
+            return;
+        };
+        let is_unplaced = |(key, _): &mut (FlowKey, Sums)| {
+            key.has_path() && key.outcome() == Outcome::Done && !full.flows.contains_key(key)
+        };
+        let mut merged = BTreeMap::<FlowKey, Sums>::new();
+        for (key, sums) in reported.extract_if(.., is_unplaced) {
+            merged.entry(key.any_path()).or_default().add(&sums);
+        }
+        reported.extend(merged);
     }
 
     /// Restores a total that was read from disk.
@@ -269,7 +287,7 @@ fn is_expired((resolution, slot): Slot, now: UnixMillis) -> bool {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-    use mesh_core::flow::{Class, Outcome, Verdict};
+    use mesh_core::flow::{Class, Verdict};
     use proptest::prelude::*;
 
     use super::*;
@@ -368,6 +386,9 @@ mod tests {
         let size = PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX - CATCH_ALL_KEYS + 1;
         let full = |data: &SlotData| data.flows.len() == size;
         assert_eq!(ring.slots.values().filter(|data| full(data)).count(), 2);
+        let mut report = ["/0", "/x", "/y"].map(|path| calls_of("web", path, 1)).to_vec();
+        ring.merge_unplaced(&mut report, NOW);
+        assert_eq!(report, [calls_of("web", "/0", 1), (flow("web", "/x").any_path(), sums(2))]);
         assert_eq!(calls(&ring, 1_800_000, true), (Resolution::OneMinute, paths + callers));
         assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::FiveMinutes, paths + callers));
     }

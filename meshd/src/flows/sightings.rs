@@ -68,7 +68,7 @@ impl Sightings {
     /// Returns the hosts whose traffic has been reported for a while, and still is.
     pub(crate) fn confirmed(&self, now: UnixMillis) -> Vec<NodeName> {
         let mut all = self.lock();
-        all.retain(|_, (_, last)| now.since(*last) <= SIGHTING_MS);
+        all.retain(|_, (_, last)| now.0.abs_diff(last.0) <= SIGHTING_MS);
         let confirmed =
             all.iter().filter(|(_, (first, last))| last.since(*first) >= CONFIRMED_AFTER_MS);
         confirmed.map(|(node, _)| node.clone()).collect()

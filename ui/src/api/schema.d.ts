@@ -3003,6 +3003,14 @@ export interface components {
             /** @description The request ID, which also appears in the server's log. */
             request_id?: string | null;
         };
+        /** @description The newer fields of a key in `GET /v1/keys`. */
+        ApiKeyExtras: {
+            /**
+             * @description The peer in which it was created. It is valid only while that is a peer.
+             * @default null
+             */
+            peer?: components["schemas"]["Name"] | null;
+        };
         /** @description An item of `GET /v1/keys`. A key has one item for each of its services. */
         ApiKeyInfo: {
             /** @description The user's claims. */
@@ -3249,6 +3257,14 @@ export interface components {
             roots_pem: string;
             /** @description The trust domain. */
             trust_domain: string;
+        };
+        /** @description The newer fields of the response to `GET /v1/ca`. */
+        CaExtras: {
+            /**
+             * @description For an admin, how to replace the mesh's other secrets after a leak.
+             * @default null
+             */
+            after_leak?: string[] | null;
         };
         /** @description `GET /v1/ca`. */
         CaStatus: {
@@ -8202,6 +8218,14 @@ export interface components {
             settled: number;
             /** @description The decision. */
             target: components["schemas"]["RecordTarget"];
+        };
+        /** @description The newer fields of a token in `GET /v1/tokens`. */
+        TokenExtras: {
+            /**
+             * @description Who created it, such as `token:k3v9`, while the audit log has that entry.
+             * @default null
+             */
+            created_by?: string | null;
         };
         /** @description An item of `GET /v1/tokens`. */
         TokenInfo: {

@@ -75,7 +75,8 @@ async fn fetch_status(context: &Context) -> Result<CaStatus, CliError> {
 /// Returns the lines about the secrets that a new CA does not replace.
 async fn other_secrets(context: &Context) -> Result<String, CliError> {
     let status = context.client()?.route::<route::Ca>().send_extended(&()).await?.value;
-    let unknown = "replace all other secrets, and with `mesh ca rotate --jwt --compromised` the key that signs JWTs";
+    let unknown = "replace all other secrets, and with `mesh ca rotate --jwt --compromised` the \
+     key that signs JWTs";
     let steps = status.companion.after_leak.unwrap_or_else(|| vec![unknown.to_owned()]);
     Ok(steps.iter().map(|step| format!("\nto do    {}", crate::output::sanitize(step))).collect())
 }

@@ -59,7 +59,8 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
     }
 }
 
-/// Returns whether systemd is restarting the unit that loads the rules, and there are rules to load.
+/// Returns whether systemd is restarting the unit that loads the rules, and there are rules to
+/// load.
 async fn is_restarting(places: &Places) -> bool {
     let jobs = ["list-jobs", "--no-legend", "--plain", "--full", "mesh-net.service"];
     let jobs = subprocess::query("systemctl", &jobs).await;

@@ -102,7 +102,10 @@ fn lapsed_certificates(agent: &Status) -> impl Iterator<Item = String> {
     let lapsed = agent.leaves.iter().filter(|(_, it)| !(it.begins..=it.ends).contains(&now()));
     lapsed.map(|(id, it)| {
         let (begins, ends) = (it.begins, it.ends);
-        format!("the certificate of {id} is valid only from {begins} to {ends}, so it cannot be used: check the servers and the clock")
+        format!(
+            "the certificate of {id} is valid only from {begins} to {ends}, so it cannot be \
+         used: check the servers and the clock"
+        )
     })
 }
 
@@ -115,7 +118,8 @@ fn warn_if_stale(agent: Status) {
         let verb = if can_serve { "keeps serving" } else { "lacks valid certificates to serve" };
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
         note(&format!(
-            "this host, {node}, has been stale for {since}: it {verb} revision {revision}, which no server confirms"
+            "this host, {node}, has been stale for {since}: it {verb} revision {revision}, which \
+             no server confirms"
         ));
     }
 }

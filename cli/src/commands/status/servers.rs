@@ -55,11 +55,15 @@ fn stuck(server: &QueriedServer) -> Option<Problem> {
     let is_stuck = !health.well && health.behind > 0 && health.silent_ms < CUT_OFF_MS;
     (is_stuck && server.info.voter && health.for_ms >= CUT_OFF_MS).then(|| {
         let text = format!(
-            "{name}: it responds, but has not kept up with the log for {} (behind by {}), so it cannot stand in for another server",
+            "{name}: it responds, but has not kept up with the log for {} (behind by {}), so it \
+             cannot stand in for another server",
             coarse(health.for_ms),
             health.behind
         );
-        let fix = format!("check its disk and `journalctl -u meshd` there; if that does not help, run `mesh server add {name}` and join it again");
+        let fix = format!(
+            "check its disk and `journalctl -u meshd` there; if that does not help, \
+         run `mesh server add {name}` and join it again"
+        );
         Problem::new(text, &fix).with_advice(format!("; {fix}"))
     })
 }

@@ -28,8 +28,11 @@ pub(super) fn descendants(tokens: &[Listed], id: &str, now: UnixMillis) -> Vec<S
             creators.push(token.id.as_str());
             warnings.extend((token.used_at.is_none() && token.expires_at > now).then(|| {
                 format!(
-                    "warning: {creator} created the token {} ({}), which stays valid until {}: `mesh token delete {0}` deletes it",
-                    token.id, purpose(&token.purpose), token.expires_at
+                    "warning: {creator} created the token {} ({}), which stays valid until {}: \
+                     `mesh token delete {0}` deletes it",
+                    token.id,
+                    purpose(&token.purpose),
+                    token.expires_at
                 )
             }));
         }

@@ -7,35 +7,17 @@
 use std::convert::Infallible;
 
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
 
 use super::diff::diff_map;
 use super::table::{Applied, Context, Finished, Table};
 use super::{ChangeVisitor, ClusterState, StateExtensions};
 use crate::command::Rejected;
 use crate::feature::Feature;
-use crate::time::UnixMillis;
+use crate::time::{ClockDoubt, UnixMillis};
 
 /// The least gap between two changes that is a step. A mesh with a live host changes every minute.
 const STEP_MS_MIN: u64 = 3_600_000;
 const DOUBTED_MS: u64 = 30 * 86_400_000;
-
-/// The steps that are still in doubt.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ClockDoubt {
-    /// How far the clock may be ahead.
-    ahead_ms: u64,
-    /// The time right after the last step.
-    stepped_at: UnixMillis,
-}
-
-impl ClockDoubt {
-    /// Returns the time that has certainly passed between `stamp` and `now`.
-    pub(super) fn age(self, stamp: UnixMillis, now: UnixMillis) -> u64 {
-        now.since(stamp).saturating_sub(if stamp < self.stepped_at { self.ahead_ms } else { 0 })
-    }
-}
 
 impl ClusterState {
     /// Returns `now` without the recent leaps of the clock. Use it for what cannot be undone.

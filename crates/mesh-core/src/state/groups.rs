@@ -166,7 +166,7 @@ struct GroupEdit<'a> {
     core: &'a mut MeshState,
     name: &'a GroupName,
     group: HostGroup,
-    doubt: super::ClockDoubt,
+    doubt: crate::time::ClockDoubt,
 }
 
 impl GroupEdit<'_> {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::ClockDoubt;
 use super::MeshState;
 use super::apply::{at_most, not_found};
 use crate::catalog::KeyHash;
@@ -13,7 +12,7 @@ use crate::command::{EnrolServer1, Outcome, Rejected, ReplaceServer1, ServerReco
 use crate::identity::SpiffeId;
 use crate::limits;
 use crate::name::{ServerName, TokenId};
-use crate::time::UnixMillis;
+use crate::time::{ClockDoubt, UnixMillis};
 use crate::trust::{Revocation, Revoked, Token, TokenGrant, TokenUse, serial_prefix, serials_of};
 
 impl MeshState {

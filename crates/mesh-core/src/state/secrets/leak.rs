@@ -27,23 +27,28 @@ impl ClusterState {
                 "replace the key that signs JWTs: `mesh ca rotate --jwt --compromised`".to_owned()
             }
             SealedName::AuthMethod(name) => format!(
-                "get a new client secret from the provider: `mesh auth set {name} --file FILE --secret-file FILE`"
+                "get a new client secret from the provider: `mesh auth set {name} --file FILE \
+                 --secret-file FILE`"
             ),
             SealedName::Secret(service, id) => match id {
                 SecretId::Named(name) => format!(
-                    "get a new value, and withdraw the old one where it is accepted: `mesh service secret set {name} --service {service} --file FILE`"
+                    "get a new value, and withdraw the old one where it is accepted: `mesh \
+                     service secret set {name} --service {service} --file FILE`"
                 ),
                 SecretId::AcmeAccount(name) => {
                     format!("rename [acme.{name}] in policy, so that gateways open a new account")
                 }
                 SecretId::Certificate(site) | SecretId::Order(site) => format!(
-                    "revoke the certificate of {site} at its CA, and get a new one: `mesh gateway site renew {site}`"
+                    "revoke the certificate of {site} at its CA, and get a new one: `mesh gateway \
+                     site renew {site}`"
                 ),
                 SecretId::LoginKeys(site) if self.view().site(site).is_some() => {
                     format!("replace the keys of logins: `mesh gateway site rotate-keys {site}`")
                 }
                 SecretId::LoginKeys(_) => {
-                    "in each peer whose logins this mesh accepts, replace the keys of its sites: `mesh gateway site rotate-keys SITE`".to_owned()
+                    "in each peer whose logins this mesh accepts, replace the keys of its sites: \
+                     `mesh gateway site rotate-keys SITE`"
+                        .to_owned()
                 }
             },
         })
