@@ -332,8 +332,12 @@ fn spawned_tasks_have_owners() {
     for call in ["tokio::spawn(", "task::spawn(", "current().spawn("] {
         only_in_product(call, &peers);
     }
-    // These own the runtime that they spawn on, and its tasks end with it.
-    only_in_product("runtime.spawn(", &["crates/mesh-proxy/src/", "cli/src/commands/dev/"]);
+    // These own the runtime that they spawn on, and its tasks end with it. A Raft peer aborts its
+    // own.
+    only_in_product(
+        "runtime.spawn(",
+        &["crates/mesh-proxy/src/", "cli/src/commands/dev/", "crates/mesh-raft/src/peers.rs"],
+    );
 }
 
 #[test]

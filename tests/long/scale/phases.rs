@@ -84,7 +84,7 @@ impl<'a> Phases<'a> {
     async fn run_phase(&mut self, phase: Phase) -> Result<(), String> {
         match phase {
             Phase::Idle => self.idle().await,
-            Phase::Reports => _ = self.reports().await,
+            Phase::Reports => self.reports().await,
             Phase::Overload if self.options.server_cores == 0.0 => {}
             Phase::Overload => self.overload(self.options.server_cores).await?,
             Phase::Policy => self.policy_changes().await?,

@@ -14,6 +14,8 @@ use crate::long::scale::stats::{millis, round};
 const PERIOD: Duration = Duration::from_millis(ExchangeReport::EVERY_MS);
 /// The load, as a multiple of what the servers can serve.
 const OVERLOAD: f64 = 5.0;
+/// The cost of a report is measured at the rate of this many agents, which overloads no server.
+const PROBED_AGENTS: usize = 100;
 const OVERLOAD_FOR: Duration = Duration::from_secs(30);
 const WRITE_EVERY: Duration = Duration::from_secs(2);
 /// What a server may grow by under overload, besides doubling, in KiB.
@@ -21,36 +23,45 @@ const GROWTH_KIB: u64 = 100 << 10;
 const RECOVERY_MAX: Duration = Duration::from_secs(120);
 
 impl Phases<'_> {
-    /// Measures the cost of a busy fleet's reports. Returns the cores of one server.
-    pub(super) async fn reports(&mut self) -> f64 {
-        let _reporting = self.start_reports(PERIOD);
-        sleep(PERIOD).await;
-        self.take_report_counts();
-        let (before, began) = (self.usage(), Instant::now());
-        sleep(PERIOD * self.options.idle.div_duration_f64(PERIOD).ceil() as u32).await;
-        let (after, [shed, taken]) = (self.usage(), self.take_report_counts());
-        let cores = cpu_between(&before, &after) / began.elapsed().as_secs_f64() / 1e3;
+    /// Measures the cost of a busy fleet's reports.
+    pub(super) async fn reports(&mut self) {
+        let (cores, [shed, taken]) = self.cost_at(PERIOD).await;
+        let usage = self.usage();
         let figure = json!({
             "taken": taken,
             "shed": shed,
-            "cores_per_server": (cores * 1e3 / after.len() as f64).round() / 1e3,
-            "servers_cpu_us_per_agent_s": self.per_agent(cores * 1e6),
-            "servers_rss_kib": after.iter().map(|usage| usage.rss_kib).collect::<Vec<_>>(),
+            "cores_per_server": (cores * 1e3).round() / 1e3,
+            "servers_cpu_us_per_agent_s": self.per_agent(cores * usage.len() as f64 * 1e6),
+            "servers_rss_kib": usage.iter().map(|usage| usage.rss_kib).collect::<Vec<_>>(),
         });
         self.figures.insert("reports".to_owned(), figure);
         if taken == 0 {
             self.failures.push(format!("the servers took none of {shed} reports"));
         }
-        cores / after.len() as f64
+    }
+
+    /// Returns the mean cores of a server while each agent reports at `interval`, and the reports
+    /// that were shed and taken.
+    async fn cost_at(&self, interval: Duration) -> (f64, [usize; 2]) {
+        let _reporting = self.start_reports(interval);
+        sleep(self.options.idle.min(4 * PERIOD)).await;
+        self.take_report_counts();
+        let (before, began) = (self.usage(), Instant::now());
+        sleep(PERIOD * self.options.idle.div_duration_f64(PERIOD).ceil() as u32).await;
+        let cores = cpu_between(&before, &self.usage()) / began.elapsed().as_secs_f64() / 1e3;
+        (cores / before.len() as f64, self.take_report_counts())
     }
 
     /// Limits each server to a part of a core, and sends five times the reports that it can serve.
     /// Halfway through, all agents reconnect too.
     pub(super) async fn overload(&mut self, cores: f64) -> Result<(), String> {
-        let factor = OVERLOAD * cores / self.reports().await;
+        let (idle, _) = self.cost_at(Duration::from_secs(86_400)).await;
+        let light = PERIOD * self.options.agents.div_ceil(PROBED_AGENTS) as u32;
+        let of_reports = (self.cost_at(light).await.0 - idle).max(0.001);
+        let interval = light.mul_f64(of_reports / (OVERLOAD * cores));
         let (term, before) = (self.term(), self.usage());
         let _limits = self.limit_servers(cores)?;
-        let reporting = self.start_reports(PERIOD.div_f64(factor));
+        let reporting = self.start_reports(interval);
         let (mut writes, mut peak_kib) = (Vec::new(), vec![0; before.len()]);
         for has_reconnected in [false, true] {
             self.fleet.agents.iter().filter(|_| has_reconnected).for_each(|it| it.lose_stream());
@@ -66,7 +77,7 @@ impl Phases<'_> {
         drop(reporting);
         let (ended, [shed, taken]) = (Instant::now(), self.take_report_counts());
         self.until_in_sync(ended).await?;
-        self.until_reports_are_taken().await?;
+        self.until_reports_are_taken(interval.mul_f64(5.0 * OVERLOAD)).await?;
         let acknowledged = Vec::from_iter(writes.iter().flatten());
         let (status, later_term) = (self.mesh.json(&["status"]), self.term());
         let versions = self.mesh.json(&["policy", "log", "--count", "1000"]).to_string();
@@ -89,7 +100,7 @@ impl Phases<'_> {
         self.failures.extend(failed.map(|(_, text)| format!("under overload, {text}")));
         let figure = json!({
             "cores_per_server": cores,
-            "times_the_usual_reports": round(factor),
+            "times_the_usual_reports": round(PERIOD.div_duration_f64(interval)),
             "taken": taken,
             "shed": shed,
             "writes": writes.len(),
@@ -108,10 +119,9 @@ impl Phases<'_> {
         limits.collect::<Result<_, _>>().map_err(|error| format!("no limit on the CPU: {error}"))
     }
 
-    /// Waits until a tenth of the usual reports is taken without exception, at the same limit.
-    async fn until_reports_are_taken(&self) -> Result<(), String> {
-        let (_reporting, end) =
-            (self.start_reports(10 * PERIOD), self.deadline_within(RECOVERY_MAX));
+    /// Waits until the servers take all reports that come at `interval`.
+    async fn until_reports_are_taken(&self, interval: Duration) -> Result<(), String> {
+        let (_reporting, end) = (self.start_reports(interval), self.deadline_within(RECOVERY_MAX));
         loop {
             sleep(PERIOD).await;
             match self.take_report_counts() {
