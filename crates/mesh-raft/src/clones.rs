@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 
 pub(crate) const ROUTE: &str = "/identify";
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-const CALL_MAX: Duration = Duration::from_secs(2);
+const CALL_MAX: Duration = Duration::from_secs(10);
 const SAME: &[u8] = b"same";
 const OTHER: &[u8] = b"other";
 
@@ -35,6 +35,7 @@ pub(crate) fn respond(cluster: &Cluster, number: &[u8]) -> Bytes {
 /// Runs until `stop`. An address that does not respond proves nothing, as behind some NATs.
 pub(crate) async fn watch(cluster: Arc<Cluster>, stop: CancellationToken) {
     let check = async {
+        let mut pause = CHECK_EVERY / 16;
         loop {
             let own = cluster.nodes().into_iter().find(|(id, _)| *id == cluster.peers.me().id);
             if let Some((id, node)) = own {
@@ -46,7 +47,9 @@ pub(crate) async fn watch(cluster: Arc<Cluster>, stop: CancellationToken) {
                     return cluster.published.halt(&Cloned(node.raft_address));
                 }
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            // A machine that has just booted may have no network yet.
+            tokio::time::sleep(pause).await;
+            pause = CHECK_EVERY.min(2 * pause);
         }
     };
     stop.run_until_cancelled(check).await;

@@ -223,9 +223,11 @@ async fn with_stage<T: Send + 'static>(
     request: &ApiRequest, make: impl FnOnce(Stage<'_>) -> Result<T, StageError> + Send + 'static,
 ) -> Result<T, Failure> {
     request.server.node.linearizable(CA_FRESH_MAX).await?;
-    let (kek, state) = (super::kek::require_active(&request.server)?, request.server.node.state());
-    let result =
-        tokio::task::spawn_blocking(move || Stage::new(&state, &kek, clock::now()).and_then(make));
+    let (kek, state) =
+        (super::kek::require_active(&request.server)?, request.server.node.cluster_state());
+    let result = tokio::task::spawn_blocking(move || {
+        Stage::of_cluster(&state, &kek, clock::now()).and_then(make)
+    });
     Ok(result.await??)
 }
 

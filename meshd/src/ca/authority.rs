@@ -91,11 +91,14 @@ pub enum CaError {
 pub fn create(
     trust_domain: &TrustDomain, datacenter: &Datacenter, kek: &Kek, now: UnixMillis,
 ) -> Result<CertAuthority, CaError> {
-    let ca = CaParams { trust_domain, datacenter, kek, now };
+    create_with(CaParams { trust_domain, datacenter, kek, now, valid_from: now })
+}
+
+pub(super) fn create_with(ca: CaParams<'_>) -> Result<CertAuthority, CaError> {
     let key = CaKey::generate(Curve::P384)?;
-    let sealed = key.seal(kek, &ca.name(None))?;
+    let sealed = key.seal(ca.kek, &ca.name(None))?;
     let mut params = ca.root_params()?;
-    set_validity(&mut params, now, now.plus(ROOT_LIFE_MS))?;
+    set_validity(&mut params, ca.valid_from, ca.now.plus(ROOT_LIFE_MS))?;
     let root = CertDer(params.self_signed(&key)?.der().to_vec());
     let intermediates = ca.intermediates(&root, key)?;
     Ok(CertAuthority { root, root_key: sealed, intermediates })
@@ -108,6 +111,8 @@ pub(super) struct CaParams<'a> {
     pub(super) datacenter: &'a Datacenter,
     pub(super) kek: &'a Kek,
     pub(super) now: UnixMillis,
+    /// When the certificates become valid. It is before `now` if the clock may be ahead.
+    pub(super) valid_from: UnixMillis,
 }
 
 impl CaParams<'_> {
@@ -133,13 +138,6 @@ impl CaParams<'_> {
     pub(super) fn intermediates(
         &self, root: &CertDer, key: CaKey,
     ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
-        self.intermediates_from(self.now, root, key)
-    }
-
-    /// Like `intermediates`, but they are valid from `start` on.
-    pub(super) fn intermediates_from(
-        &self, start: UnixMillis, root: &CertDer, key: CaKey,
-    ) -> Result<BTreeMap<CaRole, Intermediate>, CaError> {
         let not_after = self
             .now
             .plus(INTERMEDIATE_LIFE_MS)
@@ -151,7 +149,7 @@ impl CaParams<'_> {
             let common_name = format!("mesh {} CA", role.as_str());
             let uri = SpiffeId::ca(self.trust_domain, role).to_string();
             let mut params = ca_params(&common_name, self.datacenter, &uri, 0)?;
-            set_validity(&mut params, start, not_after)?;
+            set_validity(&mut params, self.valid_from, not_after)?;
             params.use_authority_key_identifier_extension = true;
             let cert = CertDer(params.signed_by(&key, &issuer)?.der().to_vec());
             let key = key.seal(self.kek, &self.name(Some(role)))?;
@@ -167,7 +165,7 @@ impl CaParams<'_> {
         let mut params = self.params_of(root, CROSS_PATH_LEN)?;
         params.use_authority_key_identifier_extension = true;
         let not_after = cert_validity(root, &self.name(None))?.not_after;
-        set_validity(&mut params, self.now, not_after.min(self.now.plus(CROSS_LIFE_MS)))?;
+        set_validity(&mut params, self.valid_from, not_after.min(self.now.plus(CROSS_LIFE_MS)))?;
         let der = CertificateDer::from(signer.0.as_slice());
         let issuer = rcgen::Issuer::from_ca_cert_der(&der, signer_key)?;
         Ok(CertDer(params.signed_by(key, &issuer)?.der().to_vec()))
@@ -176,7 +174,11 @@ impl CaParams<'_> {
     /// Returns the imported `root`, whose key is `key`, as a self-signed certificate.
     pub(super) fn self_sign(&self, root: &CertDer, key: &CaKey) -> Result<CertDer, CaError> {
         let mut params = self.params_of(root, ROOT_PATH_LEN)?;
-        set_validity(&mut params, self.now, cert_validity(root, &self.name(None))?.not_after)?;
+        set_validity(
+            &mut params,
+            self.valid_from,
+            cert_validity(root, &self.name(None))?.not_after,
+        )?;
         Ok(CertDer(params.self_signed(key)?.der().to_vec()))
     }
 

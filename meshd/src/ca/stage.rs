@@ -9,7 +9,7 @@ use mesh_core::catalog::KeyHash;
 use mesh_core::command::{AnchorRequest1, StageCa1};
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::rotation::{AnchorRequest, CrossCert, Rotation, Scope};
-use mesh_core::state::{Mesh, MeshState};
+use mesh_core::state::{ClusterState, Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Bundle, CertAuthority, CertDer, Intermediate, Revoked};
 use mesh_net::tls::{TlsError, TrustStore};
@@ -82,7 +82,17 @@ impl<'a> Stage<'a> {
     pub fn new(state: &'a MeshState, kek: &'a Kek, now: UnixMillis) -> Result<Self, StageError> {
         let mesh = state.mesh.as_deref().ok_or(StageError::NotInitialised)?;
         let (trust_domain, datacenter) = (&mesh.trust_domain, &mesh.datacenter);
-        Ok(Self { mesh, state, params: CaParams { trust_domain, datacenter, kek, now } })
+        let params = CaParams { trust_domain, datacenter, kek, now, valid_from: now };
+        Ok(Self { mesh, state, params })
+    }
+
+    /// Like `new`, but all certificates stay valid if a recent leap of the clock is taken back.
+    pub(crate) fn of_cluster(
+        state: &'a ClusterState, kek: &'a Kek, now: UnixMillis,
+    ) -> Result<Self, StageError> {
+        let mut stage = Self::new(state, kek, now)?;
+        stage.params.valid_from = state.certain_time(now);
+        Ok(stage)
     }
 
     /// Prepares a rotation to a new self-signed root.
@@ -90,8 +100,7 @@ impl<'a> Stage<'a> {
     /// # Errors
     /// `StageError` if the new CA cannot be created or does not verify.
     pub fn root(self) -> Result<StageCa1, StageError> {
-        let CaParams { trust_domain, datacenter, kek, now } = self.params;
-        self.rotation_to(authority::create(trust_domain, datacenter, kek, now)?)
+        self.rotation_to(authority::create_with(self.params)?)
     }
 
     /// Like `root`, for a CA whose keys may be compromised. The command lists the current issuers
@@ -135,14 +144,9 @@ impl<'a> Stage<'a> {
     /// # Errors
     /// The errors of `Stage::root`.
     pub fn intermediates(self) -> Result<StageCa1, StageError> {
-        self.intermediates_from(self.params.now)
-    }
-
-    /// Like `intermediates`, but they are valid from `start` on, in case the clock is ahead.
-    pub(crate) fn intermediates_from(self, start: UnixMillis) -> Result<StageCa1, StageError> {
         let CertAuthority { root, root_key, .. } = self.mesh.ca.clone();
         let key = CaKey::open_for(self.params.kek, &self.params.name(None), &root_key, &root)?;
-        let intermediates = self.params.intermediates_from(start, &root, key)?;
+        let intermediates = self.params.intermediates(&root, key)?;
         let next = CertAuthority { root, root_key, intermediates };
         self.check(&next, &[])?;
         let (number, scope) = (self.next_rotation_number(), Scope::Intermediates);

@@ -64,7 +64,7 @@ impl<'a> ChainBuilder<'a> {
         mesh: &'a Mesh, ca: &'a CertAuthority, kek: &'a Kek, now: UnixMillis,
     ) -> Self {
         let (trust_domain, datacenter) = (&mesh.trust_domain, &mesh.datacenter);
-        Self { params: CaParams { trust_domain, datacenter, kek, now }, ca }
+        Self { params: CaParams { trust_domain, datacenter, kek, now, valid_from: now }, ca }
     }
 
     pub(crate) fn request(&self) -> Result<UpstreamRequest, StageError> {
@@ -109,7 +109,7 @@ impl<'a> ChainBuilder<'a> {
     fn validate(
         &self, chain: &UpstreamChain, (printed, roots): (&[CertDer], &[CertDer]), at: UnixMillis,
     ) -> Result<Validation, StageError> {
-        let CaParams { trust_domain, datacenter, kek, now } = self.params;
+        let CaParams { trust_domain, datacenter, kek, now, .. } = self.params;
         let failed = |error: String| ImportError::Pem(format!("no sample certificate: {error}"));
         let csr = self.params.upstream_request(&CaKey::generate(Curve::P256)?)?;
         let key = CsrKey::from_pem(&csr).map_err(|error| failed(error.to_string()))?;

@@ -106,7 +106,7 @@ async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottl
         Some(RotationAction::Propose(kind))
             if strands_a_peer(&controller.node.cluster_state(), &kind) => {}
         Some(RotationAction::Propose(kind)) => propose(controller, kind).await,
-        Some(RotationAction::RenewIntermediates) => renew(controller, &state, throttle).await,
+        Some(RotationAction::RenewIntermediates) => renew(controller, throttle).await,
     }
 }
 
@@ -133,17 +133,14 @@ async fn propose(controller: &CaController, kind: CommandKind) {
 }
 
 /// Stages new intermediates. After a failure, waits a while before trying again.
-async fn renew(
-    controller: &Arc<CaController>, state: &Arc<MeshState>, throttle: &mut RotationThrottle,
-) {
+async fn renew(controller: &Arc<CaController>, throttle: &mut RotationThrottle) {
     if throttle.failed_at.is_some_and(|at| at.elapsed() < RENEW_RETRY_AFTER) {
         return;
     }
-    let (task_controller, state) = (Arc::clone(controller), Arc::clone(state));
+    let task_controller = Arc::clone(controller);
     let staged = tokio::task::spawn_blocking(move || {
         let (node, kek) = (&task_controller.node, task_controller.credentials.active_kek());
-        let now = node.now();
-        Stage::new(&state, &kek, now)?.intermediates_from(node.cluster_state().certain_time(now))
+        Stage::of_cluster(&node.cluster_state(), &kek, node.now())?.intermediates()
     });
     let staged: Result<_, StageError> = match staged.await {
         Ok(staged) => staged,

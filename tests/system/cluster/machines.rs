@@ -117,10 +117,23 @@ fn mesh_outlasts_a_pause_and_a_clock_that_was_months_ahead() {
         let has_rotated = count(&mesh, "ctl-1", "the CA rotation advanced") > 1;
         (has_rotated && now[0] >= issued[0] + 2 && now[1] >= issued[1] + 2).then_some(())
     });
+    heals(&mut mesh, &clock);
+
+    clock.jump(604_800);
+    eventually("the CLI works a week ahead", WAIT, || mesh.try_json(&["ca", "status"]));
+    mesh.cli(&["ca", "rotate", "--compromised", "--yes"]).good();
+    mesh.wait_reaches("front", 9001);
+    heals(&mut mesh, &clock);
+}
+
+/// Corrects the clock, and restarts an agent so that no open connection hides a bad certificate.
+fn heals(mesh: &mut Mesh, clock: &Clock) {
     clock.jump(0);
     mesh.agent_mut("back").kill();
     mesh.agent_mut("back").start();
+    let roots = mesh.folder("ctl-1").join("data/roots.pem");
     eventually("calls and the CLI work again", WAIT, || {
-        (mesh.reaches("front", 9001) && mesh.cli(&["server", "list"]).code == Some(0)).then_some(())
+        let listed = mesh.cli(&["server", "list", "--cacert", path(&roots)]);
+        (mesh.reaches("front", 9001) && listed.code == Some(0)).then_some(())
     });
 }
