@@ -137,26 +137,34 @@ fn check_api_port(world: &World, ca: &RealCa, names: &Names) {
     assert_eq!(status, 200, "{answer}");
     let (status, answer) = dial.ask(None, "GET", "/v1/node/instances", "");
     assert_eq!(status, 401, "without a certificate: {answer}");
+    let renewal = serde_json::json!({ "csr_pem": csr::csr_for(&key).unwrap() }).to_string();
     for (what, shown) in defective_certificates(ca, &names.front) {
-        assert_rejected(dial, &what, Some(&shown));
+        if what.contains("starts tomorrow") {
+            let (status, answer) = dial.ask(Some(&shown), "POST", "/v1/renew", &renewal);
+            assert!(matches!(status, 401 | 403), "{what}, with another key: {answer}");
+        } else {
+            assert_rejected(dial, &what, Some(&shown));
+        }
     }
     let stranger = ca.leaf(CaRole::Node, &[names.front.to_string()], DAY);
     let (status, answer) = dial.ask(Some(&stranger), "GET", "/v1/node/instances", "");
     assert!(matches!(status, 401 | 403), "another key of the node's name: {answer}");
 
-    let pair = KeyPair::try_from(key.as_slice()).unwrap();
-    let expired = ca.leaf_of(CaRole::Node, &[names.front.to_string()], EXPIRED, pair);
-    for (method, at) in
-        [("GET", "/v1/node/instances"), ("GET", "/v1/services"), ("POST", "/v1/issue")]
-    {
-        let csr = serde_json::json!({ "service": "web", "csr_pem": csr::csr_for(&key).unwrap() });
-        let body = if method == "POST" { csr.to_string() } else { String::new() };
-        let (status, answer) = dial.ask(Some(&expired), method, at, &body);
-        assert!(matches!(status, 401 | 403), "expired, {at}: {answer}");
+    for period in [EXPIRED, (86_400, 172_800)] {
+        let pair = KeyPair::try_from(key.as_slice()).unwrap();
+        let outdated = ca.leaf_of(CaRole::Node, &[names.front.to_string()], period, pair);
+        for (method, at) in
+            [("GET", "/v1/node/instances"), ("GET", "/v1/services"), ("POST", "/v1/issue")]
+        {
+            let csr =
+                serde_json::json!({ "service": "web", "csr_pem": csr::csr_for(&key).unwrap() });
+            let body = if method == "POST" { csr.to_string() } else { String::new() };
+            let (status, answer) = dial.ask(Some(&outdated), method, at, &body);
+            assert!(matches!(status, 401 | 403), "{period:?}, {at}: {answer}");
+        }
+        let (status, answer) = dial.ask(Some(&outdated), "POST", "/v1/renew", &renewal);
+        assert_eq!(status, 200, "{period:?} may renew: {answer}");
     }
-    let body = serde_json::json!({ "csr_pem": csr::csr_for(&key).unwrap() }).to_string();
-    let (status, answer) = dial.ask(Some(&expired), "POST", "/v1/renew", &body);
-    assert_eq!(status, 200, "an expired certificate may renew: {answer}");
     let service = ca.leaf(CaRole::Service, &[names.web.to_string()], EXPIRED);
     assert_rejected(dial, "an expired certificate of a service", Some(&service));
 }
