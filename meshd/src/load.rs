@@ -28,6 +28,8 @@ const BUSY_SHARE_MIN: f64 = 0.75;
 const ARRIVALS_MIN: f64 = 40.0;
 /// The interval between handshakes while they are paced.
 const HANDSHAKE_EVERY: Duration = Duration::from_millis(50);
+/// The agents that an overload has driven away return within this time of its last sign.
+const AFTERMATH: Duration = Duration::from_secs(30);
 /// Status shows a gap for as long as it affects what traffic is judged by.
 const SHOWN_FOR: Duration = Duration::from_secs(120);
 
@@ -39,12 +41,17 @@ pub(crate) struct Load {
     arrivals: AtomicU64,
     /// The reports that were shed, and when the last was.
     shed: Mutex<Option<(u64, Instant)>>,
+    high_at: Mutex<Option<Instant>>,
     handshake_turn: tokio::sync::Mutex<()>,
 }
 
 impl Load {
-    /// Returns whether tasks wait so long that heartbeats may be late or connections refused.
-    pub(crate) fn is_high(&self) -> bool {
+    /// Returns whether this server may be the reason that an agent sends no heartbeats.
+    pub(crate) fn was_high_lately(&self) -> bool {
+        self.high_at.lock().unpoisoned().is_some_and(|at| at.elapsed() < AFTERMATH)
+    }
+
+    fn is_high(&self) -> bool {
         self.wait() >= SHED_FROM
     }
 
@@ -108,10 +115,15 @@ impl Load {
             let wait = elapsed.saturating_sub(MEASURE_EVERY).min(4 * PACE_FROM);
             let arrivals = self.arrivals.swap(0, Ordering::Relaxed) as f64;
             arrival_rate += (arrivals / elapsed.as_secs_f64() - arrival_rate) / 20.0;
-            let is_own = busy_share >= BUSY_SHARE_MIN && arrival_rate >= ARRIVALS_MIN;
+            // Fewer reports arrive once the agents wait for their connections.
+            let has_demand = arrival_rate >= ARRIVALS_MIN || self.was_high_lately();
+            let is_own = busy_share >= BUSY_SHARE_MIN && has_demand;
             let wait = if is_own { wait } else { Duration::ZERO };
             self.wait_us
                 .store(((3 * self.wait() + wait) / 4).as_micros() as u64, Ordering::Relaxed);
+            if self.is_high() {
+                *self.high_at.lock().unpoisoned() = Some(Instant::now());
+            }
         }
     }
 }

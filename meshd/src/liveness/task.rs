@@ -95,7 +95,8 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     if state.mesh.is_none() {
         return;
     }
-    if tracker.load.is_high() || tracker.rebalancer.has_lost_a_server(tracker.agents.now()) {
+    if tracker.load.was_high_lately() || tracker.rebalancer.has_lost_a_server(tracker.agents.now())
+    {
         tracker.hold_expiries();
     }
     leases.last_heartbeats = tracker.agents.last_heartbeats();
@@ -137,7 +138,7 @@ fn prune(tracker: &LivenessTracker) {
 /// Reports changed agents to the leader. An empty report is sent too, because it shows that this
 /// server can take over agents.
 async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
-    if tracker.load.is_high() {
+    if tracker.load.was_high_lately() {
         // A leader of an earlier release does not know this call.
         let _ = tracker.node.call(leader, BUSY, Default::default(), SEEN_CALL_MAX).await;
     }
