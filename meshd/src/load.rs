@@ -13,7 +13,6 @@ use mesh_core::diagnosis::SERVER_OVERLOADED;
 use mesh_core::remedy;
 use mesh_net::tasks::Stop;
 use mesh_sys::sync::Unpoisoned;
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -21,11 +20,9 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The mean waits of a task from which reports are shed, and from which connections are paced.
 const SHED_FROM: Duration = Duration::from_millis(50);
 const PACE_FROM: Duration = Duration::from_millis(150);
-/// A wait counts only if the threads were this busy, and this many reports and handshakes arrive
-/// per
-/// second. A paused or crowded machine delays a small mesh too, and shedding would not help it.
-const BUSY_SHARE_MIN: f64 = 0.75;
-const ARRIVALS_MIN: f64 = 40.0;
+/// The reports of fewer nodes are no load. A crowded machine delays such a mesh too, and shedding
+/// would not help it.
+const NODES_MIN: usize = 150;
 /// The interval between handshakes while they are paced.
 const HANDSHAKE_EVERY: Duration = Duration::from_millis(50);
 /// The agents that an overload has driven away return within this time of its last sign.
@@ -37,8 +34,6 @@ const SHOWN_FOR: Duration = Duration::from_secs(120);
 pub(crate) struct Load {
     /// The mean of about the last four waits, in microseconds.
     wait_us: AtomicU64,
-    /// The reports and handshakes since the last measurement.
-    arrivals: AtomicU64,
     /// The reports that were shed, and when the last was.
     shed: Mutex<Option<(u64, Instant)>>,
     high_at: Mutex<Option<Instant>>,
@@ -57,7 +52,6 @@ impl Load {
 
     /// Returns whether to drop a report unread, and counts it if so.
     pub(crate) fn sheds_report(&self) -> bool {
-        self.arrivals.fetch_add(1, Ordering::Relaxed);
         self.is_high().then(|| self.count_shed(1)).is_some()
     }
 
@@ -70,7 +64,6 @@ impl Load {
 
     /// Waits until a handshake may begin. Cancel safe.
     pub(crate) async fn admit_handshake(&self) {
-        self.arrivals.fetch_add(1, Ordering::Relaxed);
         if self.wait() >= PACE_FROM {
             let _turn = self.handshake_turn.lock().await;
             if self.wait() >= PACE_FROM {
@@ -94,33 +87,23 @@ impl Load {
     }
 
     /// Measures how long a task that is ready waits for a thread, until `stop`.
-    pub(crate) async fn run(self: Arc<Self>, mut stop: Stop) -> Result<(), Infallible> {
-        let metrics = Handle::current().metrics();
-        let workers = 0..metrics.num_workers();
-        let busy = || workers.clone().map(|at| metrics.worker_total_busy_duration(at)).sum();
-        let (mut busy_share, mut busy_before): (f64, Duration) = (0.0, busy());
-        let mut arrival_rate = 0.0;
+    pub(crate) async fn run(
+        self: Arc<Self>, node_count: impl Fn() -> usize, mut stop: Stop,
+    ) -> Result<(), Infallible> {
+        let mut previous = Duration::ZERO;
         loop {
-            let began = Instant::now();
+            let due = Instant::now() + MEASURE_EVERY;
             tokio::select! {
-                () = sleep_until(began + MEASURE_EVERY) => {}
+                () = sleep_until(due) => {}
                 () = stop.requested() => return Ok(()),
             }
             // A timer's task skips the queue in which other tasks wait.
             JoinSet::from_iter([tokio::task::yield_now()]).join_all().await;
-            let (elapsed, busy_now) = (began.elapsed(), busy());
-            let spent = busy_now.saturating_sub(std::mem::replace(&mut busy_before, busy_now));
-            let share = spent.div_duration_f64(elapsed) / workers.len() as f64;
-            busy_share += (share.min(2.0) - busy_share) / 4.0;
-            let wait = elapsed.saturating_sub(MEASURE_EVERY).min(4 * PACE_FROM);
-            let arrivals = self.arrivals.swap(0, Ordering::Relaxed) as f64;
-            arrival_rate += (arrivals / elapsed.as_secs_f64() - arrival_rate) / 20.0;
-            // Fewer reports arrive once the agents wait for their connections.
-            let has_demand = arrival_rate >= ARRIVALS_MIN || self.was_high_lately();
-            let is_own = busy_share >= BUSY_SHARE_MIN && has_demand;
-            let wait = if is_own { wait } else { Duration::ZERO };
-            self.wait_us
-                .store(((3 * self.wait() + wait) / 4).as_micros() as u64, Ordering::Relaxed);
+            let wait = if node_count() < NODES_MIN { Duration::ZERO } else { due.elapsed() };
+            // A single long wait is a pause of the machine.
+            let lasting = wait.min(std::mem::replace(&mut previous, wait)).min(4 * PACE_FROM);
+            let mean = (3 * self.wait() + lasting) / 4;
+            self.wait_us.store(mean.as_micros() as u64, Ordering::Relaxed);
             if self.is_high() {
                 *self.high_at.lock().unpoisoned() = Some(Instant::now());
             }
@@ -140,7 +123,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn reports_are_shed_while_tasks_queue_and_the_gap_is_shown() {
         let (load, mut tasks) = (Arc::new(Load::default()), Tasks::<Infallible>::new());
-        tasks.spawn("load", Arc::clone(&load).run(tasks.stop_signal()));
+        tasks.spawn("load", Arc::clone(&load).run(|| NODES_MIN, tasks.stop_signal()));
         let becomes = async |is_high| {
             let change = async {
                 while load.is_high() != is_high {
@@ -149,8 +132,7 @@ mod tests {
             };
             timeout(Duration::from_secs(60), change).await.unwrap();
         };
-        sleep(5 * MEASURE_EVERY).await;
-        assert!(!load.sheds_report() && load.condition().is_none());
+        assert!(load.condition().is_none());
         let work = || {
             let load = Arc::clone(&load);
             async move {

@@ -442,7 +442,8 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let on_lead = move || quota::record_leadership(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
-    tasks.spawn("load", Arc::clone(&server.liveness.load).run(tasks.stop_signal()));
+    let (load, counted) = (Arc::clone(&server.liveness.load), node());
+    tasks.spawn("load", load.run(move || counted.state().nodes.len(), tasks.stop_signal()));
     tasks.spawn(
         "flows",
         flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()),
