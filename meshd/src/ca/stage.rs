@@ -86,7 +86,7 @@ impl<'a> Stage<'a> {
         Ok(Self { mesh, state, params })
     }
 
-    /// Like `new`, but all certificates stay valid if a recent leap of the clock is taken back.
+    /// Like `new`, but all certificates stay valid if a recent leap of the clock is corrected.
     pub(crate) fn of_cluster(
         state: &'a ClusterState, kek: &'a Kek, now: UnixMillis,
     ) -> Result<Self, StageError> {
