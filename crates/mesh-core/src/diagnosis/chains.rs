@@ -23,7 +23,9 @@ const HARMFUL_US: u64 = 200_000;
 const FLOOD_PART: f64 = 1.5;
 const FLOOD_RATE_MIN: f64 = 2.0;
 /// A surge that is this much older than the failures of its calls does not follow from them.
+/// Below this many exchanges per second, it has not caused them either.
 const SURGE_LEAD_MS: u64 = 10_000;
+const LEAD_RATE_MIN: f64 = 20.0;
 /// The most that retries after timeouts multiply a load by.
 const RETRIES_MAX: f64 = 6.0;
 
@@ -239,7 +241,7 @@ fn is_retried(failed: &Symptom, surge: &Symptom) -> bool {
     failed.src == surge.src
         && failed.outcome().is_some()
         && failed.rate > surge.rate / 4.0
-        && failed.since.since(surge.since) <= SURGE_LEAD_MS
+        && (failed.since.since(surge.since) <= SURGE_LEAD_MS || surge.rate < LEAD_RATE_MIN)
         && !is_too_large
 }
 
