@@ -25,6 +25,8 @@ FLOATING = "10.77.0.100"
 POLICY = """
 defaults.transparent = true
 service.db.protocol = "tcp"
+# The default avoids, for some seconds, an instance whose first handshake was slow.
+service.db.balance = "round_robin"
 allow.db = [{ name = "callers", from = ["web"] }]
 """
 

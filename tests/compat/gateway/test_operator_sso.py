@@ -209,7 +209,9 @@ def test_leaver_keeps_only_what_was_handed_to_automation(cluster):
     joining = create("join", "--any-node", "--service", "*", "--ttl", "300d", *using("child"))
     assert "ends with your session" in joining.stderr
     assert create("robot", "--role", "viewer", "--ttl", "90d", "--lasting").returncode == 0
-    assert cluster.mesh("token", "list").stdout.count("hr:u-7 <Ann@example.com>") == 4
+    # As the creator and as the owner of four tokens.
+    rows = cluster.mesh("token", "list").stdout.splitlines()
+    assert [row.count("hr:u-7 <Ann@example.com>") for row in rows if "Ann@" in row] == [2] * 4
     assert "make_lasting" in cluster.mesh("audit", "list").stdout
 
     outcome = cluster.mesh("auth", "revoke", "ann@EXAMPLE.com").stdout

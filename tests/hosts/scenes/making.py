@@ -373,9 +373,12 @@ def proposed(fleet: Fleet) -> None:
         unit() {{ printf '%s\\n' [Service] DynamicUser=yes "ExecStart=$2" >/etc/systemd/system/$1.service; }}
         unit ledger '/usr/local/bin/talk 7101 7102'
         unit till "/bin/bash -c 'exec 3<>/dev/tcp/127.0.0.1/{port}; {more} exec sleep infinity'"
-        systemctl daemon-reload; systemctl start ledger; sleep 1; systemctl restart till
+        systemctl daemon-reload; systemctl start ledger
+        timeout 60 sh -c 'until ss -Hltn sport = :7102 | grep -q .; do sleep 0.1; done'
+        systemctl restart till
     """)
     till(7102, "")
+    eventually("the till is connected", 20, lambda: fleet.sh("app-2", "ss -Htn state established dport = :7102").strip())
     fleet.mesh("adopt app-2 --minutes 0 --out /root/found && mesh lint /root/found")
     host, policy = (fleet.sh("ctl-1", f"cat /root/found/{name}.toml") for name in ("host", "policy"))
     found = re.findall(r"^\[instance\.(\S+)\]$", host, re.MULTILINE)
