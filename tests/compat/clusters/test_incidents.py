@@ -290,6 +290,14 @@ def run_remedy(shop, fix):
     return output
 
 
+def repeat_remedy(shop, fix, incident):
+    """Traffic figures can arrive one report later than the incident."""
+    pattern, deadline = incident.remedy.replace("-N", f"-{shop.number}"), time.monotonic() + 30
+    while not re.search(pattern, output := run_remedy(shop, fix)):
+        assert time.monotonic() < deadline, f"{incident.name}: {output}"
+        time.sleep(2)
+
+
 def find_causes(shop, incident, status, is_alone):
     """Returns the shop's first problems, if they are the causes."""
     causes = {shop.name(role) for role in incident.causes}
@@ -298,7 +306,8 @@ def find_causes(shop, incident, status, is_alone):
     for one in status["incidents"]:
         problem = one["problem"]
         # Other tests can take the CPU, and the services are then slow indeed.
-        is_excused = problem["kind"] == "slow_responses" and not is_alone
+        is_slow = problem["kind"] == "slow_responses" or " is slow: " in problem["message"]
+        is_excused = is_slow and not is_alone
         if shop.mentions(problem["service"] or "") and not is_excused:
             assert problem["service"] in named, f"{incident.name}: {one}"
         names = (f"site {it['name']}" if it["is_site"] else it["name"] for it in one["affected"])
@@ -334,10 +343,9 @@ def play(mesh, incidents, is_alone=True):
             for shop, incident in shops.items():
                 if (first := find_causes(shop, incident, status, is_alone)) and shop in missing:
                     print(f"{incident.name}, {time.monotonic() - began[shop]:.0f} s: {first}")
-                    remedies[shop] = pool.submit(run_remedy, shop, first[0])
-    for shop, output in remedies.items():
-        pattern = shops[shop].remedy.replace("-N", f"-{shop.number}")
-        assert re.search(pattern, output.result()), f"{shops[shop].name}: {output.result()}"
+                    remedies[shop] = pool.submit(repeat_remedy, shop, first[0], incident)
+    for remedy in remedies.values():
+        remedy.result()
     return list(shops)
 
 
@@ -367,7 +375,8 @@ def test_causes_are_named_and_can_be_read_after_a_restart(mesh):
     assert mesh.processes.wait_until("the incident shows again", start, 90) == first_start
 
 
-BATCHES = [CATALOG[first : first + 10] for first in range(2, len(CATALOG), 10)]
+# More shops at once saturate two cores, and healthy services are then slow indeed.
+BATCHES = [CATALOG[first : first + 5] for first in range(2, len(CATALOG), 5)]
 # A fault of a health check, of the policy, of the network, of a database and of a host.
 SHORT_NAMES = ("wrong check", "typo in a rule", "partition", "locked table", "dead host")
 SHORT_BATCH = [incident for incident in CATALOG if incident.name in SHORT_NAMES]

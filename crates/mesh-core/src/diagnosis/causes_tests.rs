@@ -139,11 +139,15 @@ fn surge_is_the_cause_unless_it_may_consist_of_retries() {
         (Abandoned, 0, 30.0, "s2"),
         (Abandoned, 0, 120.0, "s1"),
         (NoEndpoint, 20_000, 40.0, "s1"),
+        (NoEndpoint, 20_000, 3.0, "s2"),
     ];
     for (outcome, later_ms, rate, cause) in cases {
         let change = Change::Outcomes { outcome, code: 0, share: 0.9, usual: Some(0.0) };
         let failures = Symptom { change, since: START.plus(later_ms), ..errors(1, 2, 0.9 * rate) };
-        let surge = Symptom { change: Change::Surge { factor: rate / 10.0 }, ..errors(1, 2, rate) };
+        let surge = Symptom {
+            change: Change::Surge { factor: f64::max(rate / 10.0, 3.0) },
+            ..errors(1, 2, rate)
+        };
         let found = incidents(vec![failures, surge], |_| true);
         assert_eq!(found[0].problem.service, Some(name(cause)), "{outcome:?} at {rate}");
     }
