@@ -79,7 +79,9 @@ pub enum TlsError {
         now: UnixMillis,
     },
     /// The certificate is not valid yet, usually because of clock skew.
-    #[error("certificate of {id} is not valid until {not_before}, current time is {now}")]
+    #[error(
+        "certificate of {id} is not valid until {not_before}, current time is {now}: check both clocks"
+    )]
     NotYetValid {
         /// The identity presented.
         id: SpiffeId,

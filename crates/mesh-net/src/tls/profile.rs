@@ -20,7 +20,7 @@ pub struct PeerIdentity {
     pub serial: String,
     /// When the certificate expires.
     pub not_after: UnixMillis,
-    /// Whether it had already expired, on a listener that accepts expired nodes for renewal.
+    /// Whether it was expired or not yet valid, on a listener that accepts such nodes for renewal.
     pub expired: bool,
     /// SHA-256 of the public keys of the other certificates presented, which include its issuer.
     pub beside: Vec<KeyHash>,
@@ -39,7 +39,7 @@ pub fn peer_identity(
 ) -> Result<Option<PeerIdentity>, TlsError> {
     let Some((leaf, others)) = certs.and_then(<[_]>::split_first) else { return Ok(None) };
     let leaf = Leaf::parse(leaf)?;
-    let expired = clock::now() > leaf.not_after;
+    let expired = !(leaf.not_before..=leaf.not_after).contains(&clock::now());
     Ok(Some(leaf.into_peer(expired, others)))
 }
 
