@@ -60,7 +60,12 @@ pub(crate) struct ClockDoubt {
 impl ClockDoubt {
     /// Returns the time that has certainly passed between `stamp` and `now`.
     pub(crate) fn age(self, stamp: UnixMillis, now: UnixMillis) -> u64 {
-        now.since(stamp).saturating_sub(if stamp < self.stepped_at { self.ahead_ms } else { 0 })
+        self.certain_for(stamp, now).since(stamp)
+    }
+
+    /// Returns the time that has certainly been reached at `now`, by the clock that gave `stamp`.
+    pub(crate) fn certain_for(self, stamp: UnixMillis, now: UnixMillis) -> UnixMillis {
+        UnixMillis(now.0.saturating_sub(if stamp < self.stepped_at { self.ahead_ms } else { 0 }))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::feature::Feature;
 use crate::limits::SERVER_IDS_SKIPPED;
 use crate::revision::Revision;
 use crate::sso::CredentialOwner;
-use crate::time::UnixMillis;
+use crate::time::{ClockDoubt, UnixMillis};
 use crate::trust::Principal;
 
 impl MeshState {
@@ -20,7 +20,7 @@ impl MeshState {
     /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         match self.check_admissible(command) {
-            Ok(()) => self.apply_admissible(index, command, None),
+            Ok(()) => self.apply_admissible(index, command, None, ClockDoubt::default()),
             Err(error) => Outcome::Rejected(error),
         }
     }
@@ -28,6 +28,7 @@ impl MeshState {
     /// Applies a command that has passed `check_admissible`. `owner` names its author.
     pub(super) fn apply_admissible(
         &mut self, index: u64, command: &Command, owner: Option<&CredentialOwner>,
+        doubt: ClockDoubt,
     ) -> Outcome {
         let revision = self.revision_at(index);
         if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
@@ -37,16 +38,17 @@ impl MeshState {
             self.sync_in_place(sync, command);
             return Outcome::Done(revision);
         }
-        self.apply_to_copy(revision, command, owner)
+        self.apply_to_copy(revision, command, owner, doubt)
     }
 
     /// Applies an authorized command to a copy of the state, because it may fail partway through.
     pub(super) fn apply_to_copy(
         &mut self, revision: Revision, command: &Command, owner: Option<&CredentialOwner>,
+        doubt: ClockDoubt,
     ) -> Outcome {
         let mut next = self.clone();
         next.advance_to(revision, command.at);
-        match next.apply_command(command) {
+        match next.apply_command(command, doubt) {
             Ok(outcome) => {
                 next.allocate_addresses(self);
                 let before = std::mem::replace(self, next);
@@ -104,13 +106,13 @@ impl MeshState {
         if found > now { Err(Rejected::FeatureLevel { now, found }) } else { Ok(()) }
     }
 
-    fn apply_command(&mut self, command: &Command) -> Result<Outcome, Rejected> {
+    fn apply_command(&mut self, command: &Command, doubt: ClockDoubt) -> Result<Outcome, Rejected> {
         // Lifetimes use the command's own timestamp rather than the state's clock. Otherwise one
         // leader whose clock was ahead would expire the credentials that later leaders issue.
         let (Command { by, kind, .. }, at) = (command, command.at);
         match kind.asked().0 {
             CommandKind::InitMesh1(init) => return self.init(init, at),
-            CommandKind::CreateToken1(token) => self.create_token(token, at)?,
+            CommandKind::CreateToken1(token) => self.create_token(token, at, doubt)?,
             CommandKind::DeleteToken1(id) => self.delete_token(id)?,
             CommandKind::EnrolNode1(enrol) => self.enrol_node(enrol, at)?,
             CommandKind::EnrolServer1(enrol) => return self.enrol_server(enrol, at),

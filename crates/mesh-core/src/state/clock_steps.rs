@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::command::{Command, CommandKind, FEATURE_LEVEL, Outcome};
     use crate::testing::{self, World, key, revoke};
-    use crate::trust::Revoked;
+    use crate::trust::{Revoked, Role, Token, TokenGrant};
 
     const DAY: u64 = 86_400_000;
 
@@ -106,7 +106,7 @@ mod tests {
         }
 
         fn apply(&mut self, at: UnixMillis, kind: CommandKind) {
-            let is_admin = matches!(kind, CommandKind::Revoke1(_));
+            let is_admin = matches!(kind, CommandKind::Revoke1(_) | CommandKind::CreateToken1(_));
             let by = if is_admin { testing::admin() } else { testing::server() };
             self.1 += 1;
             let outcome = self.0.apply(self.1, &Command { at, by, kind });
@@ -139,6 +139,32 @@ mod tests {
             assert!(mesh.0.nodes.values().all(|node| node.last_seen == mesh.0.clock));
             assert!(mesh.remembers_the_key());
         }
+    }
+
+    #[test]
+    fn new_token_drops_no_token_that_only_a_leap_has_ended() {
+        let mut mesh = Mesh::new();
+        let start = mesh.0.clock;
+        let mut create = |id: &str, at: UnixMillis| {
+            let token = Token {
+                id: testing::name(id),
+                secret: key(1),
+                grant: TokenGrant::Api { role: Role::Viewer },
+                made_at: at,
+                expires_at: at.plus(DAY),
+                used: None,
+                note: String::new(),
+            };
+            mesh.apply(at, CommandKind::CreateToken1(token));
+            mesh.0.tokens.keys().any(|id| id.as_str() == "first")
+        };
+        assert!(create("first", start));
+        assert!(create("second", start.plus(365 * DAY)));
+        assert!(create("third", start.plus(1)));
+        for hours in 1..=48 {
+            assert!(create(&format!("hour-{hours}"), start.plus(hours * STEP_MS_MIN)));
+        }
+        assert!(!create("last", start.plus(2 * DAY + 1)));
     }
 
     #[test]

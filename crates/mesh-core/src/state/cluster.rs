@@ -145,14 +145,14 @@ impl ClusterState {
     }
 
     fn change_core(&mut self, index: u64, command: &Command) -> Outcome {
-        let owner = self.owner_behind(command);
+        let (owner, doubt) = (self.owner_behind(command), self.clock_doubt(command.at));
         let backup = match command.kind.asked().0 {
             CommandKind::Restore1(_) => &StateExtensions::default(),
             CommandKind::Restore2(restore) => &restore.extensions,
-            _ => return self.core_mut().apply_admissible(index, command, owner.as_ref()),
+            _ => return self.core_mut().apply_admissible(index, command, owner.as_ref(), doubt),
         };
         let before = Arc::clone(&self.core);
-        let outcome = self.core_mut().apply_admissible(index, command, owner.as_ref());
+        let outcome = self.core_mut().apply_admissible(index, command, owner.as_ref(), doubt);
         if !matches!(outcome, Outcome::Rejected(_)) {
             self.restore_tables(backup, before.is_same_mesh(self));
         }

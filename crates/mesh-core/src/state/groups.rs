@@ -184,7 +184,7 @@ impl GroupEdit<'_> {
                 ("delete_group_token", id.to_string())
             }
             GroupChange1::CreateScaler(token) => {
-                self.core.create_token(token, context.at)?;
+                self.core.create_token(token, context.at, self.doubt)?;
                 self.group.scalers.retain(|id| self.core.tokens.contains_key(id));
                 self.group.scalers.insert(token.id.clone());
                 ("create_scaler", format!("token {}: {}", token.id, audit_format::token(token)))
@@ -248,7 +248,7 @@ impl GroupEdit<'_> {
         &mut self, id: &TokenId, token: &GroupToken, at: UnixMillis,
     ) -> Result<String, Rejected> {
         let tokens = &mut self.group.tokens;
-        tokens.retain(|_, token| token.expires_at > at);
+        tokens.retain(|_, token| token.expires_at.plus(self.doubt.ahead_ms) > at);
         at_most("number of the group's tokens", tokens.len() + 1, TOKENS_PER_GROUP_MAX)?;
         if tokens.insert(id.clone(), token.clone()).is_some() {
             return Err(Rejected::Exists { what: "token".to_owned(), name: id.to_string() });

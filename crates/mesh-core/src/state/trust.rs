@@ -16,12 +16,14 @@ use crate::time::{ClockDoubt, UnixMillis};
 use crate::trust::{Revocation, Revoked, Token, TokenGrant, TokenUse, serial_prefix, serials_of};
 
 impl MeshState {
-    pub(super) fn create_token(&mut self, token: &Token, at: UnixMillis) -> Result<(), Rejected> {
+    pub(super) fn create_token(
+        &mut self, token: &Token, at: UnixMillis, doubt: ClockDoubt,
+    ) -> Result<(), Rejected> {
         if self.tokens.contains_key(&token.id) {
             let (what, name) = ("token".to_owned(), token.id.to_string());
             return Err(Rejected::Exists { what, name });
         }
-        self.remove_expired_tokens(at);
+        self.remove_expired_tokens(at, doubt);
         at_most("number of tokens", self.tokens.len() + 1, limits::TOKENS_MAX)?;
         check_token_lifetime(token, at)?;
         self.tokens.insert(token.id.clone(), Arc::new(token.clone()));
@@ -36,9 +38,10 @@ impl MeshState {
 
     /// Drops tokens that expired more than a day ago. They are kept until then so that errors can
     /// report the expiry.
-    fn remove_expired_tokens(&mut self, now: UnixMillis) {
+    fn remove_expired_tokens(&mut self, now: UnixMillis, doubt: ClockDoubt) {
         const KEPT_MS: u64 = 24 * 3600 * 1000;
-        let is_expired = |token: &Token| now > token.expires_at.plus(KEPT_MS);
+        let is_expired =
+            |token: &Token| doubt.certain_for(token.made_at, now) > token.expires_at.plus(KEPT_MS);
         let expired: Vec<_> =
             self.tokens.iter().filter(|(_, t)| is_expired(t)).map(|(id, _)| id.clone()).collect();
         for id in &expired {

@@ -43,7 +43,7 @@ impl GroupEdit<'_> {
             used: None,
             note: format!("host of group {}", self.name),
         };
-        self.core.create_token(&token, at)?;
+        self.core.create_token(&token, at, self.doubt)?;
         let member = GroupMember { proof: proof.clone(), token: id, admitted_at: at };
         self.group.members.insert(node.clone(), member);
         Ok(node)

@@ -220,7 +220,10 @@ fn in_place_sync_matches_sync_on_copy() {
                 && copy.can_sync_in_place(sync)
             {
                 *if copy.services == state.services { &mut same } else { &mut changed } += 1;
-                assert_eq!(copy.apply_to_copy(state.revision, &command, None), outcome);
+                assert_eq!(
+                    copy.apply_to_copy(state.revision, &command, None, Default::default()),
+                    outcome
+                );
                 assert_eq!(copy, state, "seed {seed}: {command:?}");
             }
         }
