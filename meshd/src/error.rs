@@ -54,9 +54,14 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// Returns the process exit code: 74 (`EX_IOERR`) if the disk failed, and 1 otherwise.
+    /// Returns the process exit code: 74 (`EX_IOERR`) if the disk failed, 78 (`EX_CONFIG`) for a
+    /// clone, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
-        if self.is_disk() { 74 } else { 1 }
+        match self {
+            Self::Node(NodeFailed::Cloned(_)) => 78,
+            _ if self.is_disk() => 74,
+            _ => 1,
+        }
     }
 
     /// Returns advice for a failing disk. Other errors include their advice in the message.

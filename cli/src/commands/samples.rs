@@ -240,7 +240,8 @@ pub(super) fn servers() -> Vec<ServerInfo> {
 }
 
 pub(super) fn queried_servers() -> Vec<QueriedServer> {
-    servers().into_iter().map(|info| QueriedServer::new(info, Ok(status()))).collect()
+    let own = |info: &ServerInfo| ServerStatus { server: info.name.clone(), ..status() };
+    servers().iter().map(|info| QueriedServer::new(info.clone(), Ok(own(info)))).collect()
 }
 
 pub(super) fn status_inputs() -> render::StatusInputs {

@@ -44,6 +44,7 @@ pub(crate) async fn watch(cluster: Arc<Cluster>, stop: CancellationToken) {
                 let (peer, body) = (cluster.peers.dedicated(id, &node), number.to_be_bytes());
                 let response = peer.call(ROUTE, body.to_vec().into(), OTHER.len(), CALL_MAX).await;
                 if response.is_ok_and(|response| response == OTHER) {
+                    cluster.is_clone.store(true, Ordering::Relaxed);
                     return cluster.published.halt(&Cloned(node.raft_address));
                 }
             }

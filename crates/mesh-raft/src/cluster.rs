@@ -80,6 +80,8 @@ pub(crate) struct Cluster {
     pub(crate) level: u32,
     /// The number with which this process has last asked for itself. See `clones`.
     pub(crate) own_probe: std::sync::atomic::AtomicU64,
+    /// Whether another process has responded to that.
+    pub(crate) is_clone: Arc<std::sync::atomic::AtomicBool>,
 }
 
 /// The clock that timestamps commands.

@@ -97,9 +97,19 @@ impl Node {
         quorum.follow(&raft);
         let (changes, change_requests) = mpsc::channel(CHANGES_MAX);
         let (clock, level) = (parts.clock, parts.options.level);
-        let own_probe = Default::default();
-        let cluster =
-            Cluster { raft, published, peers, quorum, commits, clock, changes, level, own_probe };
+        let (own_probe, is_clone) = Default::default();
+        let cluster = Cluster {
+            raft,
+            published,
+            peers,
+            quorum,
+            commits,
+            clock,
+            changes,
+            level,
+            own_probe,
+            is_clone,
+        };
         let node = Self {
             cluster: Arc::new(cluster),
             wal,
@@ -494,13 +504,17 @@ impl Node {
         let (metrics, mut role) = (self.cluster.raft.metrics(), self.cluster.raft.server_metrics());
         let mut log = self.wal.failed();
         let mut halted = self.cluster.published.halted();
+        let is_clone = Arc::clone(&self.cluster.is_clone);
         async move {
             let mut ended = false;
             loop {
                 // Check this first: Raft may have stopped because of the halt, and its error says
                 // less.
                 if let Some(reason) = &*halted.borrow() {
-                    return NodeFailed::Halted(reason.clone());
+                    return match is_clone.load(std::sync::atomic::Ordering::Relaxed) {
+                        true => NodeFailed::Cloned(reason.clone()),
+                        false => NodeFailed::Halted(reason.clone()),
+                    };
                 }
                 match &metrics.borrow_watched().running_state {
                     Err(fatal) => return NodeFailed::Raft(describe(fatal)),

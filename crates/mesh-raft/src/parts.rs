@@ -95,6 +95,9 @@ pub enum NodeFailed {
     /// The disk is fine, but the server has received or holds data that it must not continue with.
     #[error("this server has halted: {0}")]
     Halted(String),
+    /// The server is the clone of one that runs, which no restart changes.
+    #[error("this server has halted: {0}")]
+    Cloned(String),
 }
 
 /// A member of the cluster, as this server sees it.

@@ -73,7 +73,7 @@ fn reverted_server_catches_up_and_its_clone_exits() {
     let address = |port: u16| format!("{}:{port}", mesh.host("clone").ip);
     clone.args(["--config", path(&mesh.server(reverted).config()), "--data-dir", path(&snapshot)]);
     clone.args(["--api", &address(7300), "--raft", &address(7301)]);
-    output(clone, WAIT).bad(1, "so this one is a clone");
+    output(clone, WAIT).bad(78, "so this one is a clone");
 
     mesh.server_mut(other).kill();
     eventually("the reverted server stands in", WAIT, || {

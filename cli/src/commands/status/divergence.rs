@@ -93,6 +93,12 @@ mod tests {
     }
 
     #[test]
+    fn another_server_at_an_address_does_not_speak_for_it() {
+        let clone = QueriedServer::new(server(1).info, Ok(samples::status()));
+        assert!(clone.status.is_none() && clone.error.unwrap().contains("a clone of it"));
+    }
+
+    #[test]
     fn only_equal_log_positions_are_compared() {
         let at = |number, applied_index, hash: &str| {
             let status =

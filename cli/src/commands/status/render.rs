@@ -71,6 +71,10 @@ impl QueriedServer {
     /// Combines a server's entry with the result of its status query.
     pub(crate) fn new(info: ServerInfo, status: Result<ServerStatus, String>) -> Self {
         match status {
+            Ok(status) if status.server != info.name => {
+                let error = format!("server {}, or a clone of it, runs there", status.server);
+                Self::new(info, Err(error))
+            }
             Ok(status) => Self { info, status: Some(status), error: None, supported_level: None },
             Err(error) => Self { info, status: None, error: Some(error), supported_level: None },
         }
