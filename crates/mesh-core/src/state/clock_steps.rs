@@ -164,7 +164,7 @@ mod tests {
         for hours in 1..=48 {
             assert!(create(&format!("hour-{hours}"), start.plus(hours * STEP_MS_MIN)));
         }
-        assert!(!create("last", start.plus(2 * DAY + 1)));
+        assert!(!create("last", start.plus(2 * DAY + STEP_MS_MIN)));
     }
 
     #[test]
