@@ -19,6 +19,8 @@ pub(crate) struct ApiClients {
     configured: Vec<String>,
     addresses: watch::Sender<Vec<String>>,
     renewed: watch::Sender<u64>,
+    /// Notified when a server accepts the node's certificate only for its renewal.
+    pub(crate) renewal_demanded: tokio::sync::Notify,
 }
 
 impl ApiClients {
@@ -36,6 +38,7 @@ impl ApiClients {
             configured,
             addresses: watch::Sender::new(addresses),
             renewed: watch::Sender::new(0),
+            renewal_demanded: tokio::sync::Notify::new(),
         })
     }
 

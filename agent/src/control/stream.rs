@@ -480,6 +480,12 @@ impl ControlStream {
             // No server can be notified in time.
             self.leaving.done.cancel();
         }
+        if let DisconnectReason::Client(error) = reason
+            && error.has_code("certificate_expired")
+        {
+            // The CA may have been replaced meanwhile, which only an open stream would tell.
+            self.clients.renewal_demanded.notify_one();
+        }
         let now = (self.clock)();
         let cause = match reason {
             DisconnectReason::Client(error) if is_node_removed(error) => NODE_REMOVED.to_owned(),

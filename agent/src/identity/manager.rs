@@ -48,6 +48,7 @@ pub(crate) struct CertManager {
     pub(crate) registered: watch::Receiver<u64>,
     /// Changes with the active config, and therefore with the trust bundle.
     pub(crate) config_changes: watch::Receiver<u64>,
+    pub(crate) config: Arc<mesh_proxy::state::config_store::ConfigStore>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) clock: Clock,
 }
@@ -101,7 +102,7 @@ pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
                 }
             }
             sync_slots(&mut slots, &services, now);
-            manager.schedule_future_certificates(&mut slots, now);
+            manager.schedule_outdated(&mut slots, now);
             cap_delays(&mut slots, now);
             manager.remove_unused(&mut slots, &forbidden, &of_containers, now);
             of_containers.retain(|it| slots.contains_key(&CertOwner::Service(it.clone())));
@@ -224,15 +225,22 @@ impl CertManager {
         }
     }
 
-    /// Makes the certificates due that were issued while the clocks were ahead.
-    fn schedule_future_certificates(
-        &self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis,
-    ) {
+    /// Makes the certificates due that were issued while the clocks were ahead, or whose DNS names
+    /// are not those of policy.
+    fn schedule_outdated(&self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
         let waiting =
             slots.iter_mut().filter(|(_, it)| !it.in_backoff && it.unused_since.is_none());
+        let config = self.config.current();
         for (owner, slot) in waiting {
-            if self.certificate_of(owner).is_some_and(|svid| now < svid.not_before) {
+            let Some(svid) = self.certificate_of(owner) else { continue };
+            if now < svid.not_before {
                 slot.due = now;
+            } else if let CertOwner::Service(service) = owner
+                && config.snapshot.routes.contains_key(service)
+                && config.service(service).dns_names != svid.dns_names()
+            {
+                // The pause bounds the renewals while this host's policy is behind the servers'.
+                slot.pause_until(slot.due.min(now.plus(FOREIGN_MS_MAX)));
             }
         }
     }
@@ -387,6 +395,10 @@ impl CertManager {
         // stays bound to it.
         let response = self.clients.fresh()?.renew(&RenewRequest { csr_pem }).await?;
         let svid = parse_leaf(&response.chain_pem, &key, &self.enrolled.host.node_id())?;
+        let now = (self.clock)();
+        if svid.not_after <= now && now < self.identities.node().current().not_after {
+            return Err(IssueFailure::local("the new one has expired: check the servers' clocks"));
+        }
         self.enrolled.chain_pem = response.chain_pem;
         self.enrolled.roots_pem = response.roots_pem;
         let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
@@ -425,6 +437,10 @@ impl CertManager {
         tokio::select! {
             () = tokio::time::sleep(next) => {}
             () = policy => {}
+            () = self.clients.renewal_demanded.notified() => {
+                let slot = slots.get_mut(&CertOwner::Node).filter(|slot| !slot.in_backoff);
+                slot.into_iter().for_each(|slot| slot.due = now);
+            }
             () = self.clients.addresses_differ_from(&self.enrolled.servers) => {}
             changed = self.host.changed() => if changed.is_err() {
                 std::future::pending::<()>().await;

@@ -277,6 +277,7 @@ impl AgentParts {
             host: host.clone(),
             registered: channels.registered.subscribe(),
             config_changes: self.config_store.changed(),
+            config: Arc::clone(&self.config_store),
             status_registry: self.status_registry.clone(),
             clock: self.clock.clone(),
         };

@@ -91,7 +91,9 @@ impl<'a> Stage<'a> {
         state: &'a ClusterState, kek: &'a Kek, now: UnixMillis,
     ) -> Result<Self, StageError> {
         let mut stage = Self::new(state, kek, now)?;
-        stage.params.valid_from = state.certain_time(now);
+        // The certificates must also be valid once a wrong clock has been corrected, either way.
+        (stage.params.valid_from, stage.params.now) =
+            (state.certain_time(now), now.max(state.clock));
         Ok(stage)
     }
 

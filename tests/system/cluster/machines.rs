@@ -121,7 +121,15 @@ fn mesh_outlasts_a_pause_and_a_clock_that_was_months_ahead() {
 
     clock.jump(604_800);
     eventually("the CLI works a week ahead", WAIT, || mesh.try_json(&["ca", "status"]));
+    // An agent that misses the rotation holds a certificate that looks valid to it.
+    eventually("calls work a week ahead", WAIT, || mesh.reaches("front", 9001).then_some(()));
+    eventually("the node has renewed", WAIT, || {
+        let agents = mesh.cli(&["status"]).stdout;
+        (agents.matches("expires in 23h").count() == 2).then_some(())
+    });
+    mesh.agent_mut("back").kill();
     mesh.cli(&["ca", "rotate", "--compromised", "--yes"]).good();
+    mesh.agent_mut("back").start();
     mesh.wait_reaches("front", 9001);
     heals(&mut mesh, &clock);
 }

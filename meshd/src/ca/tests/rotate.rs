@@ -379,3 +379,18 @@ fn staging_requires_the_right_kek() {
 }
 
 pub(super) const DAY_MS: u64 = 86_400_000;
+
+#[test]
+fn ca_that_is_made_while_the_clock_is_behind_outlives_the_correction() {
+    let mut mesh = RotatingMesh::new();
+    mesh.state.clock = mesh.at.plus(400 * DAY_MS);
+    let state = mesh.state.clone().into();
+    let stage = Stage::of_cluster(&state, &mesh.mesh.kek, mesh.at).unwrap().intermediates();
+    mesh.apply(CommandKind::StageCa1(Box::new(stage.unwrap())));
+    mesh.activate();
+    let (_, csr) = mesh_net::csr::generate().unwrap();
+    let (id, key) = ("spiffe://td.mesh.internal/dc/dc1/node/a", CsrKey::from_pem(&csr).unwrap());
+    for at in [mesh.at, mesh.state.clock] {
+        mesh.issuer().issue(&id.parse().unwrap(), &key, LEAF_LIFETIME, at).unwrap();
+    }
+}
