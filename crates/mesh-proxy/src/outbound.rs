@@ -18,6 +18,7 @@ mod fault;
 pub(crate) mod held;
 mod http_proxy;
 pub(crate) mod instance;
+pub(crate) mod intercepted_http;
 mod metered;
 mod mirror;
 mod normalized;
@@ -61,6 +62,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::instance::Destination;
+use self::intercepted_http::InterceptedHost;
 use self::redirect_watch::RedirectWatch;
 use self::site::SiteRequest;
 use crate::attest::{Caller, UnknownReason, release_fin};
@@ -107,15 +109,21 @@ pub(crate) enum TargetMode {
     Instance(Arc<instance::InstanceTarget>),
     /// The service that the Host header names.
     ByHost,
+    /// The external host that the Host header names.
+    Intercepted(Box<InterceptedHost>),
 }
 
 impl TargetMode {
+    fn intercepted(&self) -> Option<&InterceptedHost> {
+        if let Self::Intercepted(first) = self { Some(first) } else { None }
+    }
+
     /// Returns the service that every request of a connection goes to, unless the host decides.
     fn fixed_service(&self) -> Option<&ServiceName> {
         match self {
             Self::Fixed(service) => Some(service),
             Self::Instance(target) => Some(&target.service),
-            Self::ByHost => None,
+            Self::ByHost | Self::Intercepted(_) => None,
         }
     }
 }
@@ -266,8 +274,8 @@ fn calling_service(source: &Result<CallerIdentity, RequestError>) -> Option<Serv
 
 /// Serves a local HTTP connection. This is not an `async fn`, because that would store its
 /// arguments twice.
-pub(crate) fn serve_http(
-    worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
+pub(crate) fn serve_http<IO: Transport>(
+    worker: Arc<Worker>, stream: IO, source: Result<CallerIdentity, RequestError>,
     target: HttpTarget, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     registration.set_check(local_caller_check(&source));
@@ -376,7 +384,7 @@ impl LocalConnection {
 
     fn acting_as(worker: Arc<Worker>, service: &ServiceName, target_mode: TargetMode) -> Self {
         let source = worker.identity_of_service(service);
-        Self::new(worker, source, HttpTarget { mode: target_mode, port: 0, path: None })
+        Self::new(worker, source, HttpTarget { mode: target_mode, ..HttpTarget::by_host() })
     }
 
     fn new(
@@ -428,6 +436,9 @@ impl LocalConnection {
     pub(crate) async fn relay_upgraded(
         &self, caller: impl Transport, body: ProxyBody, close: &CloseSignal,
     ) {
+        if let Some(host) = self.last_stream.take_switched() {
+            return http_proxy::relay_switched(caller, host, close).await;
+        }
         let Some(upgraded) = body.into_switched() else {
             return debug_assert!(false, "only an upgrade response switches protocols");
         };
@@ -509,7 +520,8 @@ impl Service for LocalConnection {
 
     fn preserves_header_case(&self) -> bool {
         // A route may lead to any service. The agent of one that does not preserve case ignores it.
-        self.worker.shared.config.read(|config| config.highest_limits.preserves_header_case)
+        self.target_mode.intercepted().is_some()
+            || self.worker.shared.config.read(|config| config.highest_limits.preserves_header_case)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {

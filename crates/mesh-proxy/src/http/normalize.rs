@@ -6,13 +6,17 @@
 
 use std::borrow::Cow;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::{Method, Version};
 use mesh_core::inspect::{Forward, Inspector, path_of, visible_path};
 use mesh_core::name::ServiceName;
 use mesh_core::path;
 use mesh_core::resource::Protocol;
 use mesh_core::route::RouteRequest;
+use mesh_http::http1::OTHER_SCHEME;
 use mesh_http::message::{Fields, Request, is_authority, name};
+use percent_encoding::percent_decode_str;
 
 use super::grpc;
 use crate::error::RequestError;
@@ -123,6 +127,35 @@ pub(crate) fn validate_request<B>(
     Ok(ValidatedTarget { target: std::mem::take(&mut target.path_and_query), authority, canonical })
 }
 
+/// Makes a request to a forward proxy name only the host of its URL (RFC 9112 §3.2.2). A `Host`
+/// that means the same keeps its spelling, which a signature may cover. A user and a password in
+/// the URL become `Authorization`, as in Squid.
+pub(crate) fn follow_target<B>(Request { target, fields, .. }: &mut Request<B>) {
+    let Some(authority) = &mut target.authority else { return };
+    if let Some((login, host)) = authority.rsplit_once('@') {
+        if !fields.contains(name::AUTHORIZATION) {
+            let login = STANDARD.encode(Cow::from(percent_decode_str(login)));
+            fields.set(name::AUTHORIZATION, format!("Basic {login}").as_bytes());
+        }
+        *authority = host.to_owned();
+    }
+    let host = fields.get(name::HOST).and_then(|host| str::from_utf8(host).ok());
+    if !host.is_some_and(|host| is_same_origin(authority, host, fields)) {
+        fields.set(name::HOST, authority.as_bytes());
+    }
+}
+
+/// Returns whether `host` differs from the `authority` of an HTTP/1 request's URL only in spelling.
+fn is_same_origin(authority: &str, host: &str, fields: &Fields) -> bool {
+    let default_port = if fields.contains(OTHER_SCHEME) { 443 } else { 80 };
+    let [one, other] = [authority, host].map(|text| {
+        path::host_and_port(text)
+            .ok()
+            .map(|(name, port)| (name, port.map_or(default_port, u16::from)))
+    });
+    one.is_some() && one == other
+}
+
 /// Rejects methods and targets that are never forwarded to any service.
 pub(crate) fn check_request_line(method: &Method, target: &str) -> Result<(), RequestError> {
     let name = method.as_str();
@@ -165,17 +198,16 @@ pub(crate) fn host_of(authority: &str) -> Cow<'_, str> {
 
 /// Returns the canonical host of a CONNECT request.
 ///
-/// The target must be exactly a host and a port (RFC 9112 §3.2.3). The port number is ignored,
-/// because a service has only one port.
+/// The target must be exactly a host and a port (RFC 9112 §3.2.3). `Host` is ignored.
 pub(crate) fn connect_target_host<B>(request: &Request<B>) -> Result<(String, u16), RequestError> {
-    let Request { target, version, fields, .. } = request;
+    let Request { target, fields, .. } = request;
     let bad = |error: &str| RequestError::BadRequest(error.to_owned());
     if fields.contains(name::CONTENT_LENGTH) || fields.contains(name::TRANSFER_ENCODING) {
         return Err(bad("CONNECT has a body"));
     }
     let target = target.authority.as_deref().filter(|_| target.path_and_query.is_empty());
     let target = target.ok_or_else(|| bad("CONNECT is not for HOST:PORT"))?;
-    match path::host_and_port(request_host(Some(target), *version, fields)?) {
+    match path::host_and_port(target) {
         Ok((host, Some(port))) => Ok((host.into_owned(), port.get())),
         Ok((_, None)) => Err(bad("CONNECT is not for HOST:PORT")),
         Err(error) => Err(RequestError::BadRequest(format!("Host: {error}"))),
@@ -208,7 +240,10 @@ fn request_host<'a>(
     if let (Some(target), Some(host)) = (target, host)
         && !target.eq_ignore_ascii_case(host)
     {
-        return Err(bad("Host differs from the request target's"));
+        let is_same = version < Version::HTTP_2 && is_same_origin(target, host, fields);
+        return is_same
+            .then_some(host)
+            .ok_or_else(|| bad("Host differs from the request target's"));
     }
     Ok(target.or(host).unwrap_or_default())
 }

@@ -75,15 +75,19 @@ pub(super) async fn open_tunnel(
         format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n{}\r\n", header.unwrap_or_default());
     proxy.write_all(request.as_bytes()).await?;
     // The head is short, and what follows it belongs to the tunnel.
-    let mut head = Vec::new();
-    while !(head.ends_with(b"\n\r\n") || head.ends_with(b"\n\n")) {
-        if head.len() == HEAD_BYTES_MAX {
-            return Err(io::Error::other("the proxy's response has no end"));
-        }
+    let (mut head, mut bytes_left) = (Vec::new(), HEAD_BYTES_MAX);
+    let status = loop {
+        bytes_left = (bytes_left.checked_sub(1))
+            .ok_or_else(|| io::Error::other("the proxy's response has no end"))?;
         head.push(proxy.read_u8().await?);
-    }
-    let status =
-        head.strip_prefix(b"HTTP/1.").and_then(|rest| StatusCode::from_bytes(rest.get(2..5)?).ok());
+        if head.ends_with(b"\n\r\n") || head.ends_with(b"\n\n") {
+            let code = head.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5));
+            match code.and_then(|code| StatusCode::from_bytes(code).ok()) {
+                Some(status) if status.is_informational() => head.clear(),
+                status => break status,
+            }
+        }
+    };
     if let Some(StatusCode::PROXY_AUTHENTICATION_REQUIRED | StatusCode::UNAUTHORIZED) = status {
         password.iter().for_each(|password| password.report_refusal(shared));
     }

@@ -41,6 +41,7 @@ use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::container_sockets::dial_outside;
 use crate::error::{ProxyError, RequestError};
 use crate::outbound::Destination;
+use crate::outbound::intercepted_http::InterceptedHost;
 use crate::outbound::{ServeFuture, bridge, by_name, serve_target, set_up_and_serve};
 use crate::shares::LocalCaller;
 use crate::tcp;
@@ -358,6 +359,14 @@ impl TransparentShared {
                 worker.shared.non_service_limit.count(&caller, &registration);
                 let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
                 let stream = Raw::with_buffered(stream, sent);
+                // Policy that allows an address allows every host there.
+                if let Some(source) =
+                    source.as_ref().ok().filter(|_| is_plain_http && !host.is_address())
+                {
+                    let (address, may_pass) = (destination, self.passthrough);
+                    let first = InterceptedHost { service, host, address, may_pass };
+                    return first.serve(worker, stream, source.clone(), registration);
+                }
                 let host = Some(Box::new(host));
                 let target = Destination {
                     host,

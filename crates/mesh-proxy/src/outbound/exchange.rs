@@ -30,7 +30,7 @@ use super::{
 use crate::body::{BodyFailure, ProxyBody};
 use crate::error::RequestError;
 use crate::http::normalize::{
-    Canonical, ValidatedTarget, check_protocol, host_of, validate_request,
+    Canonical, ValidatedTarget, check_protocol, follow_target, host_of, validate_request,
 };
 use crate::http::{grpc, headers};
 use crate::inbound::normalize_upgrade_for_policy;
@@ -87,7 +87,11 @@ pub(super) async fn serve(
     let outcome = match source {
         Ok(_) if is_shed => Err(RequestError::Shed),
         // Boxed, so that other requests do not carry this future's state.
-        Ok(source) if request.method == Method::CONNECT && site.is_none() => {
+        Ok(source)
+            if request.method == Method::CONNECT
+                && site.is_none()
+                && target_mode.intercepted().is_none() =>
+        {
             Box::pin(tunnel::open(worker, source, target_mode, &request, &mut recorder.info)).await
         }
         Ok(source) => match Exchange::parse(local, source, site, request, interim, &mut recorder) {
@@ -156,6 +160,9 @@ impl<'a, 's> Exchange<'a, 's> {
         let LocalConnection { worker, target_mode, binding, .. } = local;
         let has_url = request.target.authority.is_some() && request.version < http::Version::HTTP_2;
         let has_other_scheme = has_url && request.fields.contains(OTHER_SCHEME);
+        if has_url && site.is_none() && target_mode.fixed_service().is_none() {
+            follow_target(&mut request);
+        }
         let validated = site.as_mut().and_then(|site| site.target.take());
         let validate = || validate_request(&mut request, target_mode.fixed_service());
         let ValidatedTarget { target, authority, canonical } =
@@ -211,7 +218,10 @@ impl<'a, 's> Exchange<'a, 's> {
         }
         self.limit_body(self.site.as_deref().and_then(SiteRequest::max_body_bytes))?;
         let service = match self.requested_service() {
-            Err(RequestError::NoService(..)) if self.has_url => {
+            found
+                if self.local.target_mode.intercepted().is_some()
+                    || self.has_url && matches!(found, Err(RequestError::NoService(..))) =>
+            {
                 match Box::pin(self.find_proxied_host()).await? {
                     ProxiedHost::Http(service) => service,
                     ProxiedHost::Tcp(service, host) => {
@@ -233,6 +243,10 @@ impl<'a, 's> Exchange<'a, 's> {
         };
         self.spell_upgrade(&service);
         let is_grpc = grpc::is_grpc_content_type(&self.request.head.fields);
+        if self.site.as_ref().is_some_and(|site| site.buffers_request()) && !is_grpc {
+            // Endpoints are chosen afterwards, because they can change during a long upload.
+            Box::pin(self.buffer_body(&service)).await?;
+        }
         let mut decision = self.select_route(&service, is_grpc).await?;
         self.follow_route(service, &mut decision, is_grpc)?;
         if !self.request.head.upgrade.is_empty() {
@@ -287,8 +301,24 @@ impl<'a, 's> Exchange<'a, 's> {
         }
     }
 
-    /// Finds the external service of a URL whose host is no service.
+    async fn buffer_body(&mut self, service: &ServiceName) -> Result<(), RequestError> {
+        let Self { local, site: Some(site), client, request, body, .. } = self else {
+            return Ok(());
+        };
+        if !body.is_end() && request.head.upgrade.is_empty() {
+            let (sent, fields) =
+                (std::mem::replace(body, ProxyBody::empty()), &mut request.head.fields);
+            *body =
+                site.buffer_request(&local.worker, service, fields, sent, client.interim).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the external service of an intercepted request, or of a URL whose host is no service.
     async fn find_proxied_host(&mut self) -> Result<ProxiedHost, RequestError> {
+        if let Some(first) = self.local.target_mode.intercepted() {
+            return first.find(&self.local.worker, self.source, self.request.authority()).await;
+        }
         if self.has_other_scheme {
             let reason =
                 "the agent forwards only http:// URLs: make the client use CONNECT for HTTPS";
@@ -317,7 +347,7 @@ impl<'a, 's> Exchange<'a, 's> {
         let instance = match target_mode {
             TargetMode::Instance(target) if local.path.is_some() => Some(Arc::clone(target)),
             TargetMode::Instance(target) => target.follow_failover(worker, source),
-            TargetMode::Fixed(_) | TargetMode::ByHost => None,
+            TargetMode::Fixed(_) | TargetMode::ByHost | TargetMode::Intercepted(_) => None,
         };
         if let Some(standby) = instance.as_ref().filter(|target| target.service != *service) {
             found = worker.wait_for_routes(&standby.service).await?;

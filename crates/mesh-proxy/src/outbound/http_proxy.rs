@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use mesh_core::name::ServiceName;
 use mesh_core::path::host_and_port;
 use mesh_core::policy::egress::HostPattern;
-use mesh_http::http1::{self, SendError, Sent};
+use mesh_http::http1::{self, Raw, SendError, Sent};
 use mesh_http::message::{Request, Response, Target, name};
-use mesh_http::{Interim, Upstream};
+use mesh_http::{Interim, Transport, Upstream};
 use mesh_sys::sync::Unpoisoned;
 
 use super::normalized::NormalizedRequest;
@@ -39,6 +39,8 @@ struct HostClient {
     service: ServiceName,
     host: Box<HostPattern>,
     client: Arc<http1::Client<AppConnection>>,
+    /// The stream, once the host has switched it to another protocol.
+    switched: Mutex<Option<Raw<AppConnection>>>,
 }
 
 /// Finds the external service that has `authority`.
@@ -76,6 +78,10 @@ impl LocalConnection {
         let mut fields = sent.head.fields.clone();
         headers::from_caller(&mut fields);
         fields.set(name::HOST, sent.head.authority.as_deref().unwrap_or_default().as_bytes());
+        if !sent.head.upgrade.is_empty() {
+            fields.set(name::CONNECTION, b"upgrade");
+            fields.set(name::UPGRADE, sent.head.upgrade.as_bytes());
+        }
         let target = Target { authority: None, path_and_query: sent.target().to_owned() };
         let method = sent.head.method.clone();
         let request = Request {
@@ -95,7 +101,8 @@ impl LocalConnection {
             })
         };
         let interim = &headers::FromApp(interim);
-        let upstream = Upstream { interim, ..Upstream::at(SocketAddr::from(([0; 4], 0))) };
+        let nowhere = Upstream::at(SocketAddr::from(([0; 4], 0)));
+        let upstream = Upstream { interim, preserve_case: true, ..nowhere };
         let sent = to.client.send_to(upstream, request, move || connect).await;
         match sent.map_err(|error| {
             refusal.unwrap_or_else(|| RequestError::from_send_error(&name, &error))
@@ -104,9 +111,10 @@ impl LocalConnection {
                 headers::from_app(&mut response.fields);
                 Ok(response.map(ProxyBody::from_app))
             }
-            Sent::Switched(_) => {
-                Err(RequestError::BadRequest("an upgrade needs CONNECT".to_owned()))
-            }
+            Sent::Switched(response) => Ok(response.map(|stream| {
+                *to.switched.lock().unpoisoned() = Some(stream);
+                ProxyBody::empty()
+            })),
         }
     }
 
@@ -114,7 +122,9 @@ impl LocalConnection {
         &self, to: &HostClient, info: &mut RequestInfo,
     ) -> Result<AppConnection, RequestError> {
         let source = self.source.as_ref().map_err(Clone::clone)?;
-        let destination = Destination { host: Some(to.host.clone()), ..to.service.clone().into() };
+        let address = self.target_mode.intercepted().map(|first| first.address);
+        let destination =
+            Destination { host: Some(to.host.clone()), address, ..to.service.clone().into() };
         let body = tunnel::dial(&self.worker, source, destination, true, info).await?;
         let [near, far] = Pipe::pair();
         let worker = Arc::clone(&self.worker);
@@ -130,11 +140,35 @@ impl LocalConnection {
     }
 }
 
+/// Relays between a `caller` and its `host` after an upgrade. The stream's own task records it.
+pub(super) async fn relay_switched(
+    mut caller: impl Transport, mut host: Raw<AppConnection>, close: &CloseSignal,
+) {
+    let has_ended = tokio::select! {
+        copied = tokio::io::copy_bidirectional(&mut caller, &mut host) => copied.is_ok(),
+        () = close.closed() => false,
+    };
+    if !has_ended {
+        caller.abort();
+    }
+}
+
 impl LastStream {
+    pub(super) fn take_switched(&self) -> Option<Raw<AppConnection>> {
+        self.0.lock().unpoisoned().as_ref()?.switched.lock().unpoisoned().take()
+    }
+
     fn client_for(&self, service: ServiceName, host: Box<HostPattern>) -> Arc<HostClient> {
         let mut last = self.0.lock().unpoisoned();
         last.take_if(|last| last.service != service || last.host != host);
-        let new = || Arc::new(HostClient { service, host, client: Arc::default() });
+        let new = || {
+            Arc::new(HostClient {
+                service,
+                host,
+                client: Arc::default(),
+                switched: Mutex::default(),
+            })
+        };
         Arc::clone(last.get_or_insert_with(new))
     }
 }

@@ -47,7 +47,10 @@ pub(super) fn reject(local: &LocalConnection, reject: &Reject) -> Response<Proxy
             record(&local.worker, &local.source, service.as_str());
             RequestError::Rejected(reject.clone()).response()
         }
-        TargetMode::Fixed(_) | TargetMode::Instance(_) | TargetMode::ByHost => {
+        TargetMode::Fixed(_)
+        | TargetMode::Instance(_)
+        | TargetMode::ByHost
+        | TargetMode::Intercepted(_) => {
             exchange::reject_request(&local.worker, &local.source, reject)
         }
     }

@@ -38,7 +38,7 @@ pub(super) async fn open(
                 (worker.service_of_tunnel(source, &host).await?, Some(Box::new(host)))
             }
         },
-        TargetMode::Fixed(_) | TargetMode::Instance(_) => {
+        TargetMode::Fixed(_) | TargetMode::Instance(_) | TargetMode::Intercepted(_) => {
             let reason = "CONNECT is only supported on the listener that routes by Host";
             return Err(RequestError::BadRequest(reason.to_owned()));
         }

@@ -183,9 +183,9 @@ async fn connect_to_anything_else_is_rejected() {
         (same("u@db:1"), 400),
         (connect("/", "Host: db:1\r\n", ""), 400),
         (connect("http://db:1/", "Host: db:1\r\n", ""), 400),
-        (connect("db:1", "", ""), 400),
-        (connect("db:1", "Host: near:1\r\n", ""), 400),
-        (connect("db:1", "Host: db:1\r\nHost: db:1\r\n", ""), 400),
+        // Only the target counts.
+        (connect("example.org:443", "", ""), 404),
+        (connect("example.org:443", "Host: db:1\r\n", ""), 404),
         (connect("db:1", "Host: db:1\r\n", "Content-Length: 0\r\n"), 400),
         (connect("db:1", "Host: db:1\r\n", "Transfer-Encoding: chunked\r\n"), 400),
     ];
