@@ -119,8 +119,15 @@ impl WorkloadApi {
                 }
                 Method::FetchJwtBundles => {
                     let keys = self.issuer(service)?.key_set("jwt-svid").to_string().into_bytes();
-                    JwtBundlesResponse { bundles: [(self.trust_domain(), keys)].into() }
-                        .encode_to_vec()
+                    // Libraries look up the keys by the trust domain of a token's subject.
+                    let subject = self.config.current().service(service).jwt_subject.clone();
+                    let foreign =
+                        subject.and_then(|id| Some(format!("spiffe://{}", id.split('/').nth(2)?)));
+                    let domains = foreign.into_iter().chain([self.trust_domain()]);
+                    JwtBundlesResponse {
+                        bundles: domains.map(|name| (name, keys.clone())).collect(),
+                    }
+                    .encode_to_vec()
                 }
                 Method::ValidateJwtSvid => {
                     let request =
@@ -159,7 +166,8 @@ impl WorkloadApi {
     ) -> Result<JwtSvidResponse, Status> {
         self.tokens.await_first(service).await;
         let config = self.config.current();
-        let spiffe_id = config.snapshot.host.service_id(service).to_string();
+        let own_id = || config.snapshot.host.service_id(service).to_string();
+        let spiffe_id = config.service(service).jwt_subject.clone().unwrap_or_else(own_id);
         let audiences = BTreeSet::from_iter(request.audience);
         let first =
             audiences.first().ok_or_else(|| Status::invalid("an audience is required"))?.clone();
@@ -196,7 +204,8 @@ impl WorkloadApi {
         let claims = claims.map_err(Status::invalid)?;
         let spiffe_id =
             claims.get("sub").and_then(|subject| subject.as_str()).unwrap_or_default().to_owned();
-        if spiffe_id.parse().is_ok_and(|id| self.tokens.is_revoked(&id)) {
+        let own_id = claims.get("mesh_id").and_then(|id| id.as_str()).unwrap_or(&spiffe_id);
+        if own_id.parse().is_ok_and(|id| self.tokens.is_revoked(&id)) {
             return Err(Status::invalid(format!("{spiffe_id} is revoked")));
         }
         let fields = claims.into_iter().map(|(name, value)| (name, value.into())).collect();

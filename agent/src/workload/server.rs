@@ -72,6 +72,11 @@ struct Connection {
 
 impl Connection {
     async fn start(&self, request: Request<RecvBody>) -> Result<GrpcBody, Status> {
+        if request.target.path_and_query.starts_with("/envoy.service.secret.") {
+            let advice = "the agent serves the Workload API, not Envoy's SDS: give Envoy the files \
+                          of `mesh agent certificate`";
+            return Err(Status::unimplemented(advice));
+        }
         // The specification requires it, so that no proxy can be made to call this API by mistake.
         if request.fields.get("workload.spiffe.io") != Some(b"true") {
             return Err(Status::invalid("the metadata workload.spiffe.io must be true"));

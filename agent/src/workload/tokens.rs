@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use mesh_core::api::{Condition, IssuedJwts, JwtRequest};
 use mesh_core::api_routes::route;
 use mesh_core::catalog::KeyHash;
@@ -252,6 +254,13 @@ fn is_valid(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> b
     now < issued.expires_at && issuer.is_some_and(|issuer| issuer.keys.contains_key(&issued.key_id))
 }
 
+/// Returns the `jwt_subject` that the tokens were issued with.
+fn foreign_subject(issued: &IssuedJwts) -> Option<String> {
+    let payload = URL_SAFE_NO_PAD.decode(issued.tokens.values().next()?.split('.').nth(1)?).ok()?;
+    let claims: serde_json::Value = serde_json::from_slice(&payload).ok()?;
+    claims.get("mesh_id").and(claims.get("sub")?.as_str()).map(str::to_owned)
+}
+
 /// Tokens are renewed at half of their life, and as soon as policy asks for others.
 fn is_due(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> bool {
     let lifetime = issued.expires_at.since(issued.issued_at);
@@ -261,6 +270,7 @@ fn is_due(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> boo
             .jwt_issuer
             .as_ref()
             .is_some_and(|issuer| issuer.ttl_ms.abs_diff(lifetime) > 1000)
+        || foreign_subject(issued) != settings.jwt_subject
         || settings.jwt.values().any(|audience| !issued.tokens.contains_key(audience))
 }
 

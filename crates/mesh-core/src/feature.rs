@@ -155,6 +155,10 @@ features! {
     Adoption = (7, Ignores, "the adoption of a fleet"),
     Origins = (7, Ignores, "the creators of tokens, the peers of API keys, and steps after a leak"),
     ClockSteps = (7, Ignores, "keeping data through a leap of the clock"),
+    Buffering = (7, Ignores, "buffer_requests and buffer_responses of sites"),
+    PublicClients = (7, Ignores, "clients that need no password"),
+    RouteClients = (7, Denies, "allow_clients and deny_clients of routes"),
+    ForeignNames = (7, Ignores, "dns_names and jwt_subject"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]

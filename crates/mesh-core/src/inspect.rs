@@ -15,11 +15,11 @@ use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
 pub use crate::policy::is_under_any;
 use crate::policy::{
-    HashKey, HttpMatch, HttpRequest, LimitKey, Mode, OptionsByRoute, PathMatch, ProxyOptions,
-    RouteMatch, RuleKind, is_forwarding_header, is_http_upgrade,
+    DirectResponse, HashKey, HttpMatch, HttpRequest, LimitKey, Mode, OptionsByRoute, PathMatch,
+    ProxyOptions, RouteMatch, RuleKind, is_forwarding_header, is_http_upgrade,
 };
 use crate::resource::{CompiledRoute, ServiceAccess, ServiceRoutes};
-use crate::route::{NO_ROUTE_KEYS, RouteRequest, find_in_site};
+use crate::route::{NO_ROUTE_KEYS, RouteRequest, RouteSelection, find_in_site};
 
 /// One agent's view of one service's policy. The caller's agent has no `access`.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +31,7 @@ pub struct Inspector<'a> {
     destination: Option<(&'a ServiceRoutes, &'a ProxyOptions)>,
     /// The further keys of `routes`, if those belong to a site.
     site_keys: &'a OptionsByRoute,
+    is_site: bool,
 }
 
 /// Which spelling of a path is forwarded.
@@ -74,13 +75,20 @@ impl<'a> Inspector<'a> {
         access: Option<&'a ServiceAccess>, routes: Option<&'a ServiceRoutes>,
         options: &'a ProxyOptions,
     ) -> Self {
-        Self { access, routes, options, destination: None, site_keys: NO_ROUTE_KEYS }
+        Self {
+            access,
+            routes,
+            options,
+            destination: None,
+            site_keys: NO_ROUTE_KEYS,
+            is_site: false,
+        }
     }
 
-    /// Also considers the further `keys` of a site's routes.
+    /// Takes the routes for those of a site, which have the further `keys`.
     #[must_use]
     pub fn for_site(self, keys: &'a OptionsByRoute) -> Self {
-        Self { site_keys: keys, ..self }
+        Self { site_keys: keys, is_site: true, ..self }
     }
 
     /// Also allows what `path_allows` of the service with these `routes` and `options` does.
@@ -198,6 +206,9 @@ impl<'a> Inspector<'a> {
     /// and gets the same decision, limits and route however an application decodes it. That is
     /// unknown for an authorization hook, so the hook and the application get the canonical path.
     ///
+    /// A site only routes. Its clients' paths need no canonical form, unless their readings lead to
+    /// different routes, or the route builds a new path.
+    ///
     /// # Errors
     /// Returns `PathError` if policy inspects paths and this path has no canonical form.
     pub fn forward(&self, target: &str, request: &RouteRequest<'_>) -> Result<Forward, PathError> {
@@ -209,7 +220,9 @@ impl<'a> Inspector<'a> {
             return Err(PathError::Byte { found: b'#', at });
         }
         let (original, allowed) = (path_of(target), self.escapes());
-        if path::canonical_with(original, &allowed)? == original {
+        if self.is_site && self.has_one_route(request, original)
+            || path::canonical_with(original, &allowed)? == original
+        {
             return Ok(Forward::Original);
         }
         if self.options.authorize.is_some() || path::has_dot_or_empty_segment(original) {
@@ -220,6 +233,32 @@ impl<'a> Inspector<'a> {
         let is_safe = self.treats_alike(request, original)
             && as_form.is_ok_and(|as_form| self.treats_alike(request, &as_form));
         Ok(if is_safe { Forward::Original } else { Forward::Canonical })
+    }
+
+    /// Whether every reading of `original` gets the route of `request`, which keeps the path.
+    fn has_one_route(&self, request: &RouteRequest<'_>, original: &str) -> bool {
+        let Some(routes) = self.routes else { return false };
+        let chosen = find_in_site(routes, self.site_keys, Some(request));
+        let agrees = |path: &String| {
+            let other = RouteRequest { http: HttpRequest { path, ..request.http }, ..*request };
+            find_in_site(routes, self.site_keys, Some(&other)) == chosen
+        };
+        !matches!(chosen, RouteSelection::Route(route) if self.builds_path(route))
+            && path::readings(original).is_some_and(|all| all.iter().all(agrees))
+    }
+
+    /// Whether `route` rewrites the path, or puts it into a query or a redirect.
+    fn builds_path(&self, route: &CompiledRoute) -> bool {
+        let keys = self.site_keys.get(&route.index);
+        matches!(route.steering.answer, Some(DirectResponse::Redirect(_)))
+            || route.steering.rewrite.as_ref().is_some_and(|to| to.path_prefix.is_some())
+            || keys.is_some_and(|keys| keys.rewrite_path.is_some() || keys.rewrite_query.is_some())
+    }
+
+    /// Whether an ordinary path without a canonical form can be rejected.
+    pub(crate) fn needs_canonical_paths(&self) -> bool {
+        self.inspects_paths()
+            && (!self.is_site || self.routes().any(|route| self.builds_path(route)))
     }
 
     fn escapes(&self) -> Escapes {

@@ -21,8 +21,8 @@ mod text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
+pub(crate) use cidr::{client_networks, read_client_networks};
 pub use closed_ports::ClosedPorts;
 pub use forwarding::with_forwarding_rules;
 pub use helper::{

@@ -22,6 +22,7 @@
 //! No setting admits a control character, an overlong UTF-8 form or a hidden dot segment.
 
 mod escapes;
+mod readings;
 
 use std::borrow::Cow;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -29,6 +30,7 @@ use std::num::NonZeroU16;
 
 pub use escapes::Escapes;
 pub(crate) use escapes::{has_dot_or_empty_segment, interpretations};
+pub(crate) use readings::readings;
 use serde::{Deserialize, Serialize};
 
 /// The maximum length of a path before and after normalization, in bytes.

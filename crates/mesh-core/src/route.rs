@@ -1,13 +1,15 @@
-//! Route selection. Routes are tried in order, and the first match wins.
+//! Route selection. Routes are tried in order, and the first match wins. A route that refuses a
+//! request matches every spelling of its path that a deny rule would.
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{any_header_value_matches, is_caller};
+use crate::access::{PathCover, any_header_value_matches, is_caller};
 #[doc(hidden)]
 pub use crate::compat::route_aliases::*;
 use crate::identity::SpiffeId;
 use crate::policy::{
-    Fault, HttpRequest, OptionsByRoute, Origin, Resilience, RouteActions, RouteMatch, preflight,
+    DirectResponse, Fault, HttpRequest, OptionsByRoute, Origin, Resilience, RouteActions,
+    RouteMatch, preflight,
 };
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
@@ -59,10 +61,19 @@ pub(crate) const NO_ROUTE_KEYS: &OptionsByRoute = &OptionsByRoute::new();
 pub fn find_in_site<'a>(
     routes: &'a ServiceRoutes, keys: &OptionsByRoute, request: Option<&RouteRequest<'_>>,
 ) -> RouteSelection<'a> {
+    let cover = PathCover::default();
     let is_match = |route: &&CompiledRoute| match request {
         Some(request) => {
-            let matches = |matcher| route_matches(routes, route, matcher, request);
-            matches(&route.matches) && !unless(keys, route.index).iter().any(matches)
+            let path = request.http.path;
+            let has_rest =
+                |matcher: &RouteMatch| matches_besides_path(routes, route, matcher, request);
+            let is_skipped = |skipped: &RouteMatch| skipped.path.matches(path) && has_rest(skipped);
+            let refuses =
+                || responds_with_error(route) || rejects_client(keys, route, &request.http);
+            (route.matches.path.matches(path)
+                || refuses() && cover.matches(&route.matches.path, path))
+                && has_rest(&route.matches)
+                && !unless(keys, route.index).iter().any(is_skipped)
         }
         None => route.matches == RouteMatch::default(),
     };
@@ -75,8 +86,23 @@ pub(crate) fn unless(keys: &OptionsByRoute, index: u32) -> &[RouteMatch] {
     keys.get(&index).map_or(&[], |keys| &keys.unless)
 }
 
-/// Returns whether `matcher` of `route`, which belongs to `routes`, matches `request`.
-fn route_matches(
+pub(crate) fn responds_with_error(route: &CompiledRoute) -> bool {
+    matches!(&route.steering.answer, Some(DirectResponse::Respond(with)) if with.status >= 400)
+}
+
+/// Returns whether `route` has client rules that reject the client which the gateway has named in
+/// the request.
+fn rejects_client(keys: &OptionsByRoute, route: &CompiledRoute, http: &HttpRequest<'_>) -> bool {
+    keys.get(&route.index).filter(|keys| keys.has_client_rules()).is_some_and(|keys| {
+        let named = http.headers.iter().find(|(name, _)| *name == "x-real-ip");
+        let client = named.and_then(|(_, value)| str::from_utf8(value).ok()?.parse().ok());
+        client.is_none_or(|client| !keys.allows_client(client))
+    })
+}
+
+/// Returns whether `request` meets the conditions of `matcher` other than its path. `matcher`
+/// belongs to `route` of `routes`.
+fn matches_besides_path(
     routes: &ServiceRoutes, route: &CompiledRoute, matcher: &RouteMatch, request: &RouteRequest<'_>,
 ) -> bool {
     let http = &request.http;
@@ -84,7 +110,6 @@ fn route_matches(
     let preflight_method = route.steering.cors.as_ref().and_then(|_| preflight(http));
     let method = preflight_method.unwrap_or(http.method);
     (matcher.methods.is_empty() || matcher.methods.iter().any(|matcher| matcher.as_str() == method))
-        && matcher.path.matches(http.path)
         && matcher.headers.iter().all(|header| any_header_value_matches(header, http))
         && matcher.query.iter().all(|matcher| matcher.matches(request.query.unwrap_or_default()))
         && is_caller(&matcher.from, &routes.id.trust_domain, request.caller)

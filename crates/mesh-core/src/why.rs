@@ -340,7 +340,9 @@ fn evaluate(
     let site = scenario.site.filter(|_| query.to == routes.service && routes.id == caller);
     let site_keys = site_route::route_keys(state, site);
     let selection = find_in_site(&routes, site_keys, request.as_ref());
-    caller_inspector = caller_inspector.for_site(site_keys);
+    if site.is_some() {
+        caller_inspector = caller_inspector.for_site(site_keys);
+    }
     let keys = route_actions::further_keys(state, site, (&routes, has_own_routes), &selection);
     // The routes of a site allow what their destination does.
     let destination = site.and_then(|site| site_route::destination(state, site, &selection));

@@ -2,6 +2,8 @@
 //! the proxy.
 
 mod replay;
+pub(crate) mod spool;
+pub(crate) mod spool_budget;
 
 use mesh_http::declared_length;
 use mesh_http::message::Response;
@@ -22,6 +24,7 @@ use mesh_http::message::{Body, Fields, Part};
 use mesh_link::{Code, LinkBody, LinkError};
 pub(crate) use replay::Replay;
 use replay::ReplayReader;
+use spool::SpoolReader;
 use tee::MirrorTee;
 
 use crate::connection::tracker::Registration;
@@ -114,6 +117,8 @@ enum BodySource {
     Local(Option<Bytes>),
     /// From a local caller, buffered so that the request can be retried.
     Replay(ReplayReader),
+    /// From or for a client of a gateway, which may be slow.
+    Spool(SpoolReader),
     /// No body, because the connection is upgraded after the headers.
     Upgraded(Box<UpgradedStream>),
 }
@@ -179,6 +184,7 @@ impl ProxyBody {
             | BodySource::App(_)
             | BodySource::Link(_)
             | BodySource::Local(_)
+            | BodySource::Spool(_)
             | BodySource::Replay(_) => None,
         }
     }
@@ -232,6 +238,7 @@ impl ProxyBody {
         self.0.as_ref().is_none_or(|state| match &state.source {
             BodySource::Link(LengthCheckedBody { body, .. }) => body.has_come(),
             BodySource::Caller(body) => body.has_arrived(),
+            BodySource::Spool(body) => body.remaining.is_some(),
             source => source.is_end(),
         })
     }
@@ -530,6 +537,7 @@ impl BodySource {
             Self::Link(body) => body.poll_part(cx),
             Self::Local(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Part::Data(bytes)))),
             Self::Replay(body) => body.poll_part(cx),
+            Self::Spool(body) => body.poll_part(cx),
             Self::Upgraded(_) => Poll::Ready(None),
         }
     }
@@ -544,6 +552,7 @@ impl BodySource {
             }
             Self::Local(bytes) => bytes.is_none(),
             Self::Replay(body) => body.is_end(),
+            Self::Spool(body) => body.has_ended,
             Self::Upgraded(_) => true,
         }
     }
@@ -554,6 +563,7 @@ impl BodySource {
             Self::App(body) => body.length(),
             Self::Link(_) => None,
             Self::Replay(body) => body.length(),
+            Self::Spool(body) => body.remaining,
             Self::Upgraded(_) => Some(0),
             Self::Local(bytes) => Some(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
         }

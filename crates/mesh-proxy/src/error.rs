@@ -424,6 +424,9 @@ pub(crate) enum BodyError {
     /// The maximum duration was exceeded.
     #[error("maximum request duration exceeded")]
     MaxDuration,
+    /// The file that buffers the body cannot be read.
+    #[error("cannot read a buffered body: {0}")]
+    Spool(std::io::ErrorKind),
 }
 
 impl BodyError {

@@ -299,6 +299,7 @@ fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>, count: usize) -> Share
         members: Arc::default(),
         handoffs,
         name_ports: Default::default(),
+        spools: Arc::default(),
         overload: OverloadState::default(),
         shares: HostShares::new(count),
         caller_listeners: Default::default(),

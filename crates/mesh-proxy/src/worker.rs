@@ -64,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) members: Arc<MemberState>,
     pub(crate) handoffs: Handoffs,
     pub(crate) name_ports: NamePorts,
+    pub(crate) spools: Arc<crate::body::spool_budget::SpoolBudget>,
     pub(crate) overload: OverloadState,
     pub(crate) shares: HostShares,
     pub(crate) caller_listeners: CallerListeners,

@@ -287,7 +287,9 @@ fn sign_for_holder(
     // A joining server may be started much later, and checks its own certificate only occasionally.
     let lifetime =
         if role == Some(CaRole::Server) { LEAF_LIFETIME } else { request.server.leaf_ttl };
-    let leaf = issuer.issue_on(holder, id, key, (lifetime, clock::now()))?;
+    let options = id.as_service().and_then(|(_, service)| state.options(service));
+    let dns_names = options.map_or(&[][..], |table| &table.options.dns_names);
+    let leaf = issuer.issue_named(holder, id, dns_names, key, (lifetime, clock::now()))?;
     if let Some(role) = role {
         request.server.metrics.issued(role);
     }

@@ -48,9 +48,18 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
             format!("{subject} is revoked"),
         ));
     }
+    let foreign = state.options(&service).and_then(|table| table.options.jwt_subject.clone());
     let signing = spawn_blocking(move || {
         let key = state.jwt_key(JwtKeyState::Active)?;
-        jwt::sign(&kek, key, state.spiffe()?, &subject, &audiences, clock::now())
+        jwt::sign(
+            &kek,
+            key,
+            state.spiffe()?,
+            &subject,
+            foreign.as_deref(),
+            &audiences,
+            clock::now(),
+        )
     });
     let issued = signing.await.ok().flatten().ok_or_else(no_key)?;
     tracing::info!(%node, %service, key = issued.key_id, "issued JWTs");

@@ -161,10 +161,22 @@ impl Issuer {
         &self, holder: Option<&KeyHash>, id: &SpiffeId, key: &CsrKey,
         (lifetime, now): (Duration, UnixMillis),
     ) -> Result<Leaf, IssueError> {
+        self.issue_named(holder, id, &[], key, (lifetime, now))
+    }
+
+    /// Like `issue_on`, with further `dns_names`.
+    pub(crate) fn issue_named(
+        &self, holder: Option<&KeyHash>, id: &SpiffeId, dns_names: &[String], key: &CsrKey,
+        (lifetime, now): (Duration, UnixMillis),
+    ) -> Result<Leaf, IssueError> {
         let issuer = self.role_for(id)?;
         let (not_before, not_after) = issuer.validity(id, lifetime, now)?;
         let serial = holder.map_or_else(random_serial, node_tagged_serial)?;
         let mut params = leaf_params(id, &serial).map_err(CaError::Sign)?;
+        for name in dns_names {
+            let name = Ia5String::try_from(name.as_str()).map_err(CaError::Sign)?;
+            params.subject_alt_names.push(SanType::DnsName(name));
+        }
         params.not_before = date_time(not_before)?;
         params.not_after = date_time(not_after)?;
         let spki = SubjectPublicKeyInfo::from_der(key.spki()).map_err(CaError::Sign)?;

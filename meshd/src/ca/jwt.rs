@@ -33,9 +33,10 @@ pub(crate) fn generate(kek: &Kek) -> Option<(String, JwtKey)> {
 }
 
 /// Signs one token for each set of `audiences`. Returns `None` if `kek` does not open the key.
+/// With a `foreign_subject`, the claim `mesh_id` has the service's own ID.
 pub(crate) fn sign(
     kek: &Kek, (id, key): (&str, &JwtKey), policy: &SpiffePolicy, subject: &SpiffeId,
-    audiences: &[BTreeSet<String>], now: UnixMillis,
+    foreign_subject: Option<&str>, audiences: &[BTreeSet<String>], now: UnixMillis,
 ) -> Option<IssuedJwts> {
     let pair = KeyPair::from_pkcs8(&decrypt(kek, &aad(id), &key.sealed)?).ok()?;
     let (issued_at, expires_at) = (now.0 / 1000, now.plus(policy.jwt_ttl_ms).0 / 1000);
@@ -46,9 +47,12 @@ pub(crate) fn sign(
     let encode = |part: Value| URL_SAFE_NO_PAD.encode(part.to_string());
     for together in audiences {
         let header = json!({ "alg": "RS256", "typ": "JWT", "kid": id });
-        let claims = json!({
+        let mut claims = json!({
             "iss": policy.issuer, "sub": subject.to_string(), "aud": together, "iat": issued_at, "exp": expires_at,
         });
+        if let Some(foreign) = foreign_subject {
+            claims["mesh_id"] = std::mem::replace(&mut claims["sub"], foreign.into());
+        }
         let message = format!("{}.{}", encode(header), encode(claims));
         let mut signature = vec![0; pair.public_modulus_len()];
         pair.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature)

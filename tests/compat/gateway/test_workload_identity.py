@@ -6,12 +6,14 @@ import queue
 import ssl
 import sys
 import time
+from contextlib import suppress
 from urllib.request import urlopen
 
 import boto3
 import grpc
 import jwt
 import pytest
+from cryptography import x509
 from spiffe import WorkloadApiClient
 from spiffe.errors import PySpiffeError
 
@@ -311,3 +313,35 @@ def test_vault_and_boto3_work_through_rotations_a_restore_and_an_outage(lab, mon
 
     processes.stop("meshd")
     assert_both_work()
+
+
+def test_admin_grants_the_names_that_a_service_had_under_spire(lab):
+    subject, cluster = "spiffe://example.org/web", lab.cluster
+    lab.allow_key()
+    own_id = lab.verify(lab.export().read_text())["sub"]
+    names = f'service.web.jwt_subject = "{subject}"\nservice.web.dns_names = ["web.example.org"]\n'
+    cluster.apply("id", names + lab.policy)
+    lab.processes.wait_until(
+        "the token has it", lambda: lab.verify(lab.export().read_text())["sub"] == subject
+    )
+
+    def dns_names():
+        with suppress(PySpiffeError), lab.client() as client:
+            extensions = client.fetch_x509_svid().leaf.extensions
+            names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            return names.get_values_for_type(x509.DNSName)
+        return None
+
+    lab.processes.wait_until("the certificate has it", lambda: dns_names() == ["web.example.org"])
+    with lab.client() as client:
+        svid = client.fetch_jwt_svid({"vault"})
+        assert str(client.validate_jwt_svid(svid.token, "vault").spiffe_id) == subject
+        assert client.fetch_jwt_bundles().get_bundle_for_trust_domain(svid.spiffe_id.trust_domain)
+    assert lab.verify(svid.token)["mesh_id"] == own_id
+
+    token = cluster.home / "operator.token"
+    cluster.mesh("token", "create", "--role", "operator", "--service", "*", "--out", token)
+    file = lab.processes.write("own.toml", 'service.own.dns_names = ["web.example.org"]')
+    assert "only an admin" in cluster.mesh("--token-file", token, "apply", file, check=False).stderr
+    cluster.apply("id", lab.policy)
+    lab.processes.wait_until("the name is withdrawn", lambda: dns_names() == [])

@@ -237,6 +237,10 @@ SITE = [
     '[site.S.headers]\nrequest.remove = ["authorization"]',
     '[site.S.headers.response]\nset.x-tier = "gold"\nadd.via = "1.1 mesh"\nremove = ["server"]',
     '[[site.S.route]]\nforwarded_prefix = "/shop"',
+    "[site.S]\nbuffer_requests = true\nbuffer_responses = true",
+    "[[site.S.route]]\nbuffer_requests = true\nbuffer_responses = true",
+    '[[site.S.route]]\nallow_clients = ["10.0.0.0/8"]\ndeny_clients = ["10.0.0.1"]',
+    'site.S.basic_auth = { secret = "a", public_clients = ["10.0.0.0/8"] }',
     '[site.S]\ntls.secret = "missing"\n[site.S.client_certificates]\noptional = true\n'
     f"ca = {empty_pem('CERTIFICATE')}\ncrl = {empty_pem('X509 CRL')}",
     (
@@ -269,6 +273,7 @@ OF_THE_MESH = [
     'peer.west.export = ["S", "a-*"]',
     "peer.west.trust_users = true",
     'spiffe = { issuer = "https://id.test", site = "id", jwt_ttl = "10m" }\nservice.S.jwt.a = "a"\n'
+    'service.S.jwt_subject = "spiffe://a.test/a"\nservice.S.dns_names = ["a.test"]\n'
     'site.id = { gateway = "edge", hosts = ["id.test"], tls = false, to = "S" }',
     'sameness_group = { members = ["west"], services = ["S"], failover = ["S"], spill = "70%", '
     'return_after = "30s", trust_users = ["west"] }',
@@ -283,6 +288,10 @@ OF_THE_MESH = [
 REJECTED = {
     "allow.*.mandatory",
     "service.*.route.forwarded_prefix",
+    "service.*.route.buffer_requests",
+    "service.*.route.buffer_responses",
+    "service.*.route.allow_clients",
+    "service.*.route.deny_clients",
     "service.*.route.unless",
     "site.*.route.fault.from",
     "site.*.route.match.from",

@@ -18,6 +18,9 @@ gateway = "gateway"
 hosts   = ["shop.localhost"]
 tls     = false
 to      = "web"
+
+buffer_requests  = true
+buffer_responses = true
 "#;
 
 /// Returns the services.d file of a gateway that listens on `address`.

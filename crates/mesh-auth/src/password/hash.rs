@@ -24,10 +24,13 @@ impl HashScheme {
     pub(super) fn of(hash: &str) -> Option<Self> {
         let is_at_most = |text: &str, max| text.parse::<u32>().is_ok_and(|number| number <= max);
         let is_sha2 = |sum: &str| matches!(sum.len(), 43 | 86);
+        let is_salt = |byte: u8| byte.is_ascii_alphanumeric() || b"./+-".contains(&byte);
         match Vec::from_iter(hash.split('$'))[..] {
             ["", "2a" | "2b" | "2y", cost, sum] if sum.len() == 53 => {
                 is_at_most(cost, BCRYPT_COST_MAX).then_some(Self::Bcrypt)
             }
+            // The library rejects other salts.
+            ["", "5" | "6", .., salt, _] if !salt.bytes().all(is_salt) => None,
             ["", "5" | "6", _, sum] if is_sha2(sum) => Some(Self::ShaCrypt),
             ["", "5" | "6", rounds, _, sum] if is_sha2(sum) => {
                 is_at_most(rounds.strip_prefix("rounds=")?, SHA_CRYPT_ROUNDS_MAX)

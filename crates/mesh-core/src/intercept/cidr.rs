@@ -7,7 +7,7 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
-use crate::tomltext::{Table, TomlReader};
+use crate::tomltext::{Table, TomlReader, Value};
 
 /// The maximum number of networks in one list.
 const NETWORKS_MAX: usize = 4096;
@@ -158,13 +158,25 @@ pub(crate) fn read_client_networks(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str,
 ) -> Vec<Net> {
     reader.list_of(table, key, "10.0.0.0/8", NETWORKS_MAX, |reader, item| {
-        let net: Net = reader.parsed(key, item, "a network such as \"10.0.0.0/8\"")?;
-        // Client addresses are converted to IPv4 first, so such a network would never match.
-        if net.is_ipv4_mapped() {
-            return reader.mismatch(key, item, "its IPv4 form, without ::ffff:");
-        }
-        Some(net)
+        client_network(reader, key, item)
     })
+}
+
+/// Like `read_client_networks`, for the `value` of `key`.
+pub(crate) fn client_networks(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<Vec<Net>> {
+    let items = reader.array(key, value, "a list such as [\"10.0.0.0/8\"]", NETWORKS_MAX)?;
+    Some(items.iter().filter_map(|item| client_network(reader, key, item)).collect())
+}
+
+fn client_network(reader: &mut TomlReader<'_>, key: &str, item: &Value<'_>) -> Option<Net> {
+    let net: Net = reader.parsed(key, item, "a network such as \"10.0.0.0/8\"")?;
+    // Client addresses are converted to IPv4 first, so such a network would never match.
+    if net.is_ipv4_mapped() {
+        return reader.mismatch(key, item, "its IPv4 form, without ::ffff:");
+    }
+    Some(net)
 }
 
 /// A single port or an inclusive port range. It never includes 0.

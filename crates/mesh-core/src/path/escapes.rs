@@ -89,6 +89,10 @@ pub(super) fn reject_hidden(path: &str, is_encoded_twice: bool) -> Result<(), Pa
     Ok(())
 }
 
+pub(super) fn has_overlong_form(path: &str) -> bool {
+    decode_once(path.as_bytes()).windows(2).any(is_overlong)
+}
+
 /// Whether `pair` begins an overlong UTF-8 sequence, which a lax decoder can turn into `.` or `/`.
 fn is_overlong(pair: &[u8]) -> bool {
     matches!(pair, [0xc0 | 0xc1, _] | [0xe0, 0x80..=0x9f] | [0xf0 | 0xf8 | 0xfc, 0x80..=0x8f])
@@ -104,16 +108,18 @@ pub(crate) fn has_dot_or_empty_segment(path: &str) -> bool {
         && segments(without_trailing_slash).any(|(_, name)| matches!(name, b"" | b"." | b".."))
 }
 
+/// What applications do with the delimiters of a path.
+pub(super) const DELIMITER_STEPS: [fn(&str) -> String; 4] = [
+    |path| path.replace("%2F", "/"),
+    |path| path.replace("%5C", "/"),
+    |path| path.replace("%3B", ";"),
+    without_parameters,
+];
+
 /// Returns the other canonical paths that an application could interpret the canonical `path` as,
 /// by decoding its delimiters or double encoding and dropping parameters, in any order. Empty for
 /// most paths.
 pub(crate) fn interpretations(path: &str) -> Vec<String> {
-    const STEPS: [fn(&str) -> String; 4] = [
-        |path| path.replace("%2F", "/"),
-        |path| path.replace("%5C", "/"),
-        |path| path.replace("%3B", ";"),
-        without_parameters,
-    ];
     if ![";", "%2F", "%5C", "%3B", "%25"].iter().any(|spelling| path.contains(spelling)) {
         return Vec::new();
     }
@@ -122,7 +128,7 @@ pub(crate) fn interpretations(path: &str) -> Vec<String> {
         // Only once: each further decoding could uncover one more escape.
         let decoded = (!is_decoded).then(|| (without_double_encoding(&next), true));
         for (changed, is_decoded) in
-            STEPS.iter().map(|step| (step(&next), is_decoded)).chain(decoded)
+            DELIMITER_STEPS.iter().map(|step| (step(&next), is_decoded)).chain(decoded)
         {
             let Ok(changed) = resolve(&changed) else { continue };
             if changed != path && found.insert((changed.clone(), is_decoded)) {
@@ -139,7 +145,7 @@ fn without_parameters(path: &str) -> String {
 }
 
 /// Replaces each `%25XX` by the canonical spelling of the byte `XX`.
-fn without_double_encoding(path: &str) -> String {
+pub(super) fn without_double_encoding(path: &str) -> String {
     let mut parts = path.split("%25");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -6,6 +6,7 @@
 //! omitted while it is unset, so that earlier releases never see either.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ use super::text::options::{flag, print_duration, show};
 use super::text::{matches, provider, rollout, route_action, site, user};
 use super::{BasicAuth, ClientAttribute, HeaderChanges, Mirror, RouteMatch, ValueMatch};
 use crate::feature::Feature;
+use crate::intercept::{Net, client_networks};
 use crate::name::SecretName;
 use crate::tomltext::{string, strings};
 
@@ -63,6 +65,18 @@ pub struct RouteOptions {
     /// The route of a site skips the requests that match any of these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unless: Vec<RouteMatch>,
+    /// Replaces the site's key of this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub buffer_requests: Option<bool>,
+    /// Replaces the site's key of this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub buffer_responses: Option<bool>,
+    /// The only client networks that the route of a site serves. Empty means all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) allow_clients: Vec<Net>,
+    /// Client networks that it rejects.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) deny_clients: Vec<Net>,
     #[cfg(test)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sample_restriction: Option<bool>,
@@ -87,11 +101,28 @@ impl KeyTable for RouteOptions {
         key!("redirect.query", redirect_query, RouteTemplates, route_action::query, quoted, optional),
         key!("rewrite.responses", rewrites_responses, RouteTemplates, flag, show),
         key!("unless", unless, RouteTemplates, matches::unless, matches::print_unless),
+        key!("buffer_requests", buffer_requests, Buffering, flag, show, optional),
+        key!("buffer_responses", buffer_responses, Buffering, flag, show, optional),
+        key!("allow_clients", allow_clients, RouteClients, client_networks, strings),
+        key!("deny_clients", deny_clients, RouteClients, client_networks, strings),
         #[cfg(test)]
         key!("sample_restriction", sample_restriction, SampleRestriction, flag, show, optional),
         #[cfg(test)]
         key!("sample_setting", sample_setting, SampleSetting, flag, show, optional),
     ];
+}
+
+impl RouteOptions {
+    /// Returns whether the route's `allow_clients` and `deny_clients` admit `client`.
+    pub fn allows_client(&self, client: IpAddr) -> bool {
+        let has_client = |all: &[Net]| all.iter().any(|network| network.contains(client));
+        (self.allow_clients.is_empty() || has_client(&self.allow_clients))
+            && !has_client(&self.deny_clients)
+    }
+
+    pub(crate) fn has_client_rules(&self) -> bool {
+        !(self.allow_clients.is_empty() && self.deny_clients.is_empty())
+    }
 }
 
 /// The further keys of a rollout.
@@ -200,6 +231,15 @@ pub struct SiteOptions {
     /// By lowercase name, the request headers that describe the client.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub client_headers: BTreeMap<String, ClientAttribute>,
+    /// `basic_auth.public_clients`: the networks whose clients need no password.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) public_clients: Vec<Net>,
+    /// Whether the gateway reads a request's whole body before it forwards the request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub buffer_requests: bool,
+    /// Whether it reads a response ahead of a slow client.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub buffer_responses: bool,
     #[cfg(test)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sample_restriction: Option<bool>,
@@ -216,6 +256,9 @@ impl KeyTable for SiteOptions {
         key!("client_certificates", client_certificates, SiteRestrictions, site::client_certificates, site::print_client_certificates, optional),
         key!("basic_auth", basic_auth, BasicAuth, site::clients::basic_auth, site::clients::print_basic_auth, optional),
         key!("client_headers", client_headers, BasicAuth, site::clients::headers, site::clients::print_headers),
+        key!("basic_auth.public_clients", public_clients, PublicClients, client_networks, strings),
+        key!("buffer_requests", buffer_requests, Buffering, flag, show),
+        key!("buffer_responses", buffer_responses, Buffering, flag, show),
         key!("login.renew_for", renew_ms, SiteSettings, site::login::renewal, print_duration, optional),
         key!("login.cookie_domain", cookie_domain, SiteRestrictions, site::login::cookie_domain, quoted, optional),
         key!("login.parameters", login_parameters, SiteRestrictions, site::login::parameters, print_texts),
@@ -227,6 +270,11 @@ impl KeyTable for SiteOptions {
 }
 
 impl SiteOptions {
+    /// Returns whether `client` needs no password of `basic_auth`.
+    pub fn is_public_client(&self, client: IpAddr) -> bool {
+        self.public_clients.iter().any(|network| network.contains(client))
+    }
+
     pub(super) fn features(&self) -> impl Iterator<Item = Feature> {
         self.key_features().chain(self.routes.values().flat_map(RouteOptions::key_features))
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::companions::{print_texts, quoted};
 use super::keys::{Key, KeyTable, key};
-use super::text::{authorize, options as text, peer, spiffe, user};
+use super::text::{authorize, foreign_names, options as text, peer, spiffe, user};
 use super::{
     AcmeOptions, ExternalAuthz, Failover, IssuerOptions, Mirror, OptionsByRoute, Origin,
     PeerService, RouteOptions, RuleId, RuleOptions, SiteOptions, Source, UserSource,
@@ -171,6 +171,12 @@ pub struct ProxyOptions {
     /// The audiences for which the service gets JWTs, by the names of their files.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub jwt: BTreeMap<String, String>,
+    /// The `sub` of its JWTs, in place of its SPIFFE ID. Only an admin can grant it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jwt_subject: Option<String>,
+    /// The DNS names in its certificates. Only an admin can grant them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dns_names: Vec<String>,
     /// The issuer of the mesh's JWTs. Servers add it for the service's hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt_issuer: Option<std::sync::Arc<super::spiffe::JwtIssuer>>,
@@ -218,6 +224,8 @@ impl KeyTable for ProxyOptions {
         key!("import", import, Peers, peer::import, peer::print_import, optional),
         key!("failover", failover, Peers, peer::failover, peer::print_failover, optional),
         key!("jwt", jwt, WorkloadJwts, spiffe::audiences, print_texts),
+        key!("jwt_subject", jwt_subject, ForeignNames, foreign_names::subject, quoted, optional),
+        key!("dns_names", dns_names, ForeignNames, foreign_names::dns_names, strings),
     ];
 }
 
@@ -293,6 +301,8 @@ impl ProxyOptions {
         peer_trust: None,
         agentless: Vec::new(),
         jwt: BTreeMap::new(),
+        jwt_subject: None,
+        dns_names: Vec::new(),
         jwt_issuer: None,
     };
 

@@ -14,6 +14,7 @@ mod consul;
 mod direct_response;
 mod external;
 mod external_source;
+pub(super) mod foreign_names;
 pub(super) mod matches;
 mod metering;
 pub(super) mod options;

@@ -14,7 +14,7 @@ use crate::policy::{
     RuleKind, Source,
 };
 use crate::resource::{CompiledRoute, CompiledRule, ServiceAccess, ServiceRoutes};
-use crate::route::{NO_ROUTE_KEYS, unless};
+use crate::route::{NO_ROUTE_KEYS, responds_with_error, unless};
 
 /// The matchers of one decision. The first matches the requests that are rejected for their
 /// spelling. One for each rule or route follows, in the order of evaluation.
@@ -55,13 +55,25 @@ impl Matchers {
 
     /// Returns the matchers of the caller's agent.
     pub fn for_routes(routes: &ServiceRoutes, options: &ProxyOptions) -> Self {
-        Self::for_site(routes, NO_ROUTE_KEYS, options)
+        Self::for_table(
+            routes,
+            NO_ROUTE_KEYS,
+            &Inspector::new(None, Some(routes), options),
+            options,
+        )
     }
 
     /// Returns the matchers of a gateway for the `routes` of a site, which have the further `keys`.
     pub fn for_site(routes: &ServiceRoutes, keys: &OptionsByRoute, options: &ProxyOptions) -> Self {
         let inspector = Inspector::new(None, Some(routes), options).for_site(keys);
-        let mut all = vec![Matcher::for_spelling(&inspector, routes.path_allows, options)];
+        Self::for_table(routes, keys, &inspector, options)
+    }
+
+    fn for_table(
+        routes: &ServiceRoutes, keys: &OptionsByRoute, inspector: &Inspector<'_>,
+        options: &ProxyOptions,
+    ) -> Self {
+        let mut all = vec![Matcher::for_spelling(inspector, routes.path_allows, options)];
         all.extend(routes.routes.iter().map(|route| Matcher::for_route(route, keys)));
         Self { trust_domain: routes.id.trust_domain.clone(), all }
     }
@@ -124,7 +136,7 @@ impl Matcher {
     fn for_spelling(inspector: &Inspector<'_>, allows: Spellings, options: &ProxyOptions) -> Self {
         let path = Predicate::InvalidPath(allows, options.path_escapes.clone());
         let tests = [
-            inspector.inspects_paths().then_some(path),
+            inspector.needs_canonical_paths().then_some(path),
             inspector.inspects_methods().then_some(Predicate::InvalidMethod),
         ];
         let alternatives = tests.into_iter().flatten().map(|test| vec![Condition::new(test)]);
@@ -153,14 +165,15 @@ impl Matcher {
     }
 
     fn for_route(route: &CompiledRoute, keys: &OptionsByRoute) -> Self {
-        let conditions = |RouteMatch { path, methods, headers, query, from: _ }: &RouteMatch| {
-            let tests = request_line((methods, route.steering.cors.is_some()), (path, false))
+        let conditions = |RouteMatch { path, methods, headers, query, from: _ }: &RouteMatch,
+                          deny| {
+            let tests = request_line((methods, route.steering.cors.is_some()), (path, deny))
                 .chain(headers.iter().cloned().map(Predicate::RouteHeader))
                 .chain(query.iter().cloned().map(Predicate::Query));
             Vec::from_iter(tests.map(Condition::new))
         };
-        let mut all = conditions(&route.matches);
-        let skipped = unless(keys, route.index).iter().map(conditions);
+        let mut all = conditions(&route.matches, responds_with_error(route));
+        let skipped = unless(keys, route.index).iter().map(|skipped| conditions(skipped, false));
         all.extend(skipped.map(Predicate::NotAll).map(Condition::new));
         Self {
             from: route.matches.from.clone(),

@@ -69,7 +69,7 @@ pub(super) struct LineIndex<'t> {
 
 const EXCERPT_CHARS_MAX: usize = 200;
 const EXCERPT_CHARS_BEFORE: usize = 60;
-const MESSAGE_CHARS_MAX: usize = 600;
+const MESSAGE_CHARS_MAX: usize = 800;
 
 impl<'t> LineIndex<'t> {
     pub(super) fn new(file: &'t str, text: &'t str) -> Self {

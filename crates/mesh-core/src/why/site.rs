@@ -60,7 +60,10 @@ pub(super) fn explain(
     check_login(state, site, &url, scenario, report);
     if let Some(settings) = keys.basic_auth.as_ref().filter(|it| it.protects(path_of(&url.target)))
     {
-        if request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization")) {
+        if scenario.client.is_some_and(|client| keys.is_public_client(client.to_canonical())) {
+            report.add_stage("login", "not required for this client, which is in public_clients");
+        } else if request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"))
+        {
             report.add_stage("login", format!("assumed to have a password of {}", settings.secret));
         } else {
             let hint = "add the header authorization to assume one";

@@ -37,6 +37,20 @@ pub(super) fn follow(
         );
         return Ok(None);
     };
+    let keys =
+        route_keys(state, Some(site)).get(&route.index).filter(|keys| keys.has_client_rules());
+    if let Some(keys) = keys {
+        let rules = format!("the client rules of site.{}/route[{}]", site.name, route.index);
+        match scenario.client.map(|client| client.to_canonical()) {
+            Some(client) if !keys.allows_client(client) => {
+                report.reject(Some(403), format!("{rules} reject {client}"));
+                return Ok(None);
+            }
+            Some(client) => report.add_stage("client", format!("{client} passes {rules}")),
+            None => report
+                .add_stage("client", format!("assumed to pass {rules}: add --client IP to check")),
+        }
+    }
     // The verdicts of this stage are discarded, because a destination's routes may lead elsewhere.
     let unused = &mut ExplainResponse::default();
     let mut whole =

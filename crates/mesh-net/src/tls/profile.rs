@@ -119,6 +119,16 @@ pub(crate) fn uri_names<'a>(cert: &'a X509Certificate<'_>) -> Result<Vec<&'a str
     Ok(uris)
 }
 
+pub(super) fn dns_names(der: &CertificateDer<'_>) -> Option<Vec<String>> {
+    let cert = parse(der).ok()?;
+    let names = cert.subject_alternative_name().ok()??.value.general_names.iter();
+    let dns_name = |name: &GeneralName<'_>| match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        _ => None,
+    };
+    Some(names.filter_map(dns_name).collect())
+}
+
 /// Returns the SHA-256 of the public key of `cert`.
 pub(crate) fn key_of(cert: &X509Certificate<'_>) -> KeyHash {
     hash::key_hash(cert.public_key().raw)

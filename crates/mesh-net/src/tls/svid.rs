@@ -116,6 +116,11 @@ impl Svid {
         Some((signer.scheme().into(), signer.sign(content).ok()?))
     }
 
+    /// Returns the DNS names of the certificate, in order.
+    pub fn dns_names(&self) -> Vec<String> {
+        self.chain.first().and_then(super::profile::dns_names).unwrap_or_default()
+    }
+
     /// Returns the midpoint of its lifetime, when renewal starts.
     pub fn half_life(&self) -> UnixMillis {
         self.not_before.plus(self.not_after.since(self.not_before) / 2)

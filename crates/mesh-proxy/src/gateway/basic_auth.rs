@@ -12,13 +12,13 @@ use super::sites::ServedSite;
 
 const AUTHORIZATION: &str = "authorization";
 
-/// Returns the user, unless `path` is public. A verified password is removed, also from public
-/// paths, to which browsers send it too.
+/// Returns the user, unless `path` or `client` is public. A verified password is removed, also from
+/// public paths, to which browsers send it too.
 pub(super) async fn authenticate(
     site: &ServedSite, settings: &BasicAuth, client: IpAddr, path: &str, fields: &mut Fields,
 ) -> Result<Option<Arc<PasswordEntry>>, LocalReply> {
     let offered = site.passwords.as_ref().zip(fields.get(AUTHORIZATION));
-    let is_protected = settings.protects(path);
+    let is_protected = settings.protects(path) && !site.is_public_client(client);
     let verified = match offered.filter(|(file, header)| is_protected || file.has_user_of(header)) {
         Some((file, header)) => file.verify(header, client).await,
         None => Err(PasswordError::Wrong),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mesh_auth::{PasswordEntry, Session};
 use mesh_core::name::SiteName;
+use mesh_core::policy::RouteMatch;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
 use tokio::time::timeout;
@@ -31,7 +32,7 @@ impl GatewayClient {
     /// Completes when `site` is removed, it rejects the client at `address`, or the session or
     /// the password ends. A session comes with the start of its response, if that is a stream.
     pub(super) fn access_withdrawn(
-        &self, site: SiteName, address: IpAddr,
+        &self, site: SiteName, route: Option<RouteMatch>, address: IpAddr,
         session: Option<(Arc<Session>, Option<UnixMillis>)>, password: Option<Arc<PasswordEntry>>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (gateway, chain) = (Arc::clone(&self.gateway), self.chain.clone());
@@ -48,6 +49,9 @@ impl GatewayClient {
                             || site.passwords.as_ref().is_some_and(|file| file.contains(entry))
                     };
                     site.allows(address)
+                        && route
+                            .as_ref()
+                            .is_none_or(|route| site.routes.keeps_client(route, address))
                         && password.as_ref().is_none_or(is_listed)
                         && accepts_chain(site, chain.as_deref())
                         && session.as_ref().is_none_or(is_valid)

@@ -86,8 +86,12 @@ async fn open(
             client.gateway.seat(&worker, &site, close);
             let outbound = LocalConnection::for_gateway(worker, &client.gateway.service);
             let relay = Box::pin(outbound.relay(io, to, close));
-            relay_until(relay, client.access_withdrawn(site, client.address, None, None), close)
-                .await;
+            relay_until(
+                relay,
+                client.access_withdrawn(site, None, client.address, None, None),
+                close,
+            )
+            .await;
         }),
         Err(refusal) => {
             record_refusal(&worker, address, refusal);

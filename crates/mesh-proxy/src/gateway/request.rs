@@ -18,7 +18,7 @@ use super::client_limits::RequestPermit;
 use super::compression::{self, GzipStream, accepts_gzip};
 use super::reply::{LocalReply, ReplyContext};
 use super::response::{
-    GatewayBody, apply_error_page, apply_site_headers, hide_internals, text_response,
+    GatewayBody, apply_error_page, apply_site_headers, hide_internals, read_ahead, text_response,
 };
 use super::sites::{ServedSite, SiteTable};
 use super::{basic_auth, headers};
@@ -236,12 +236,16 @@ impl SiteService {
             return self.reply(&request, Some(&target), Some(site), reply).map(Into::into);
         }
 
-        let mut routing = SiteRequest::new(site, origin.scheme, target);
+        let mut routing = SiteRequest::new(site, origin.scheme, origin.address, target);
         routing.admission = user.admission;
         routing.user = user.name();
         let mut response = self.outbound.serve_site(&mut routing, request, interim).await;
         apply_site_headers(site, &mut response);
         let mut response = routing.apply_to_response(response);
+        let route = routing.route_match().filter(|_| is_long(&response)).cloned();
+        if routing.buffers_response() {
+            read_ahead(worker, origin.address, &mut response);
+        }
         drop(routing);
 
         hide_internals(&mut response);
@@ -254,14 +258,13 @@ impl SiteService {
         if site.compress && response.status == StatusCode::NOT_MODIFIED {
             compression::mark_not_modified(&mut response.fields, revalidates_gzip);
         }
-        let may_last =
-            response.status == StatusCode::SWITCHING_PROTOCOLS || body_may_take_long(&response);
-        let withdrawn = may_last.then(|| {
+        let withdrawn = is_long(&response).then(|| {
             let stream_since =
                 || expiry::is_stream(response.status, &response.fields).then(clock::now);
             let session = user.session.map(|session| (session, stream_since()));
             let (name, address) = (site.name.clone(), origin.address);
-            Box::pin(self.client.access_withdrawn(name, address, session, user.password)) as _
+            Box::pin(self.client.access_withdrawn(name, route, address, session, user.password))
+                as _
         });
         let gzip = accepts_gzip
             .and_then(|is_accepted| GzipStream::start(&mut response, is_accepted).map(Box::new));
@@ -275,6 +278,10 @@ impl SiteService {
         let gateway = self.client.gateway.service.as_str();
         reply.into_response(&self.outbound, ReplyContext { gateway, request, target, site })
     }
+}
+
+fn is_long(response: &Response<ProxyBody>) -> bool {
+    response.status == StatusCode::SWITCHING_PROTOCOLS || body_may_take_long(response)
 }
 
 fn health_response(reason_to_avoid: Option<&str>) -> Response<ProxyBody> {

@@ -1,5 +1,6 @@
 //! Responses as clients outside the mesh receive them. They name no service, rule or address.
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -8,10 +9,14 @@ use mesh_http::message::{Body, Part, Response, name};
 
 use super::client_limits::RequestPermit;
 use super::compression::GzipStream;
-use crate::body::ProxyBody;
+use crate::body::{ProxyBody, body_may_take_long, spool};
+use crate::connection::expiry::is_stream;
 use crate::error::{BodyError, ERROR_HEADER, RULE_HEADER};
 use crate::outbound::route_actions::apply_header_changes;
 use crate::state::model::Site;
+use crate::worker::Worker;
+
+const BUFFERING: &str = "x-accel-buffering";
 
 /// The `WWW-Authenticate` of a request without a credential (RFC 6750 §3).
 pub(super) const CHALLENGE: &[u8] = b"Bearer realm=\"site\"";
@@ -72,6 +77,20 @@ pub(super) fn hide_internals(response: &mut Response<ProxyBody>) {
             format!("{} {}\n", status.as_u16(), status.canonical_reason().unwrap_or("Error"));
         fields.set_number(name::CONTENT_LENGTH, text.len() as u64);
         *body = ProxyBody::from_bytes(text);
+    }
+}
+
+/// Reads `response` as fast as its application writes it, however slow `client` is. Streams are
+/// left alone, as is what the application marks in nginx's way.
+pub(super) fn read_ahead(worker: &Worker, client: IpAddr, response: &mut Response<ProxyBody>) {
+    let is_marked =
+        response.fields.get(BUFFERING).is_some_and(|value| value.eq_ignore_ascii_case(b"no"));
+    response.fields.remove(BUFFERING);
+    if !is_marked && body_may_take_long(response) && !is_stream(response.status, &response.fields) {
+        let source = std::mem::replace(&mut response.body, ProxyBody::empty());
+        let (body, work) = spool::read_ahead(source, worker.shared.spools.share_of(client));
+        response.body = body;
+        worker.spawn(work);
     }
 }
 

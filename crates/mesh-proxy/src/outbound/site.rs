@@ -3,28 +3,32 @@
 //! The site's route applies its actions and picks a service. That service's own routes then apply
 //! as for any caller, unless the site's route has already named a subset.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
 use mesh_core::access::HttpRequest;
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::policy::Scheme;
+use mesh_core::policy::{RouteMatch, Scheme};
 use mesh_core::recording::DecisionStage;
 use mesh_core::resource::CompiledRoute;
 use mesh_core::route::{RouteRequest, RouteSelection};
-use mesh_http::message::{Request, Response, name};
+use mesh_http::Interim;
+use mesh_http::message::{Body, Fields, Request, Response, name};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
 
 use super::normalized::NormalizedRequest;
 use super::route_actions::{ActionOutcome, MatchedRouteActions};
 use super::routing::RouteDecision;
+use super::upload_timeout::{GATEWAY_PAUSE_MAX, PAUSED_TOO_LONG};
 use super::{CallerIdentity, LocalConnection};
 use crate::body::ProxyBody;
+use crate::body::spool::{self, SpoolError};
 use crate::error::RequestError;
 use crate::http::normalize::ValidatedTarget;
-use crate::state::model::{RouteTable, Site};
+use crate::state::model::{Route, RouteTable, Site};
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::binding::BoundConnection;
 use crate::worker::Worker;
@@ -48,6 +52,7 @@ pub(crate) struct SiteRequest<'a> {
     /// The subject of the session, or empty.
     pub(crate) user: &'a str,
     scheme: Scheme,
+    client: IpAddr,
     /// The request's target, until the exchange takes it.
     pub(super) target: Option<ValidatedTarget>,
     route: Option<&'a CompiledRoute>,
@@ -60,12 +65,15 @@ pub(crate) struct SiteRequest<'a> {
 }
 
 impl<'a> SiteRequest<'a> {
-    pub(crate) fn new(site: &'a Site, scheme: Scheme, target: ValidatedTarget) -> Self {
+    pub(crate) fn new(
+        site: &'a Site, scheme: Scheme, client: IpAddr, target: ValidatedTarget,
+    ) -> Self {
         Self {
             site,
             admission: SiteAdmission::Admitted,
             user: "",
             scheme,
+            client,
             target: Some(target),
             route: None,
             service: site.to.as_ref(),
@@ -103,6 +111,55 @@ impl<'a> SiteRequest<'a> {
             .or(self.site.max_body_bytes)
     }
 
+    /// Returns the match of the route that was selected.
+    pub(crate) fn route_match(&self) -> Option<&'a RouteMatch> {
+        self.route.map(|route| &route.matches)
+    }
+
+    fn route_keys(&self) -> Option<&'a Route> {
+        self.site.routes.route(usize::try_from(self.route?.index).ok()?)
+    }
+
+    pub(super) fn buffers_request(&self) -> bool {
+        self.route_keys().and_then(|keys| keys.buffer_requests).unwrap_or(self.site.buffer_requests)
+    }
+
+    pub(crate) fn buffers_response(&self) -> bool {
+        self.route_keys()
+            .and_then(|keys| keys.buffer_responses)
+            .unwrap_or(self.site.buffer_responses)
+    }
+
+    /// Reads the whole `body` of a request to `service`, and declares its length in `fields`.
+    pub(super) async fn buffer_request(
+        &self, worker: &Worker, service: &ServiceName, fields: &mut Fields, body: ProxyBody,
+        client: &dyn Interim,
+    ) -> Result<ProxyBody, RequestError> {
+        let idle_ms = match self.route {
+            Some(route) => route.resilience.idle_timeout_ms,
+            None => worker.wait_for_routes(service).await?.1.resilience.idle_timeout_ms,
+        };
+        let default = worker.shared.limits.idle.min(GATEWAY_PAUSE_MAX);
+        if fields.contains(name::EXPECT) {
+            fields.remove(name::EXPECT);
+            client.send(StatusCode::CONTINUE, Fields::default());
+        }
+        let share = worker.shared.spools.share_of(self.client);
+        let body = spool::read_all(body, share, idle_ms.map_or(default, Duration::from_millis));
+        let body = body.await.map_err(|error| match error {
+            SpoolError::Paused => RequestError::Rejected(PAUSED_TOO_LONG),
+            SpoolError::Source(error) => RequestError::BadRequest(error.to_string()),
+            SpoolError::Full | SpoolError::Disk(_) => RequestError::Gateway {
+                status: StatusCode::SERVICE_UNAVAILABLE,
+                code: "buffer_full",
+                reason: format!("{error}: make room, or set buffer_requests = false on the route"),
+            },
+        })?;
+        fields.remove("trailer");
+        fields.set_number(name::CONTENT_LENGTH, body.length().unwrap_or_default());
+        Ok(body)
+    }
+
     pub(super) fn has_routes(&self) -> bool {
         !self.site.routes.routes.is_empty()
     }
@@ -131,6 +188,11 @@ impl<'a> SiteRequest<'a> {
             return Ok(ActionOutcome::Forward(body));
         };
         self.route = Some(route);
+        if self.route_keys().is_some_and(|keys| !keys.allows_client(self.client)) {
+            let reason = format!("the address {} may not use this route", self.client);
+            let (status, code) = (StatusCode::FORBIDDEN, "client_denied");
+            return Err(RequestError::Gateway { status, code, reason });
+        }
         // The draw is scrambled, or it would correlate with that of the service's own split.
         let draw = match bound {
             _ if route.backends.len() < 2 => 0,

@@ -17,7 +17,7 @@ use crate::http::grpc;
 use crate::tcp::{ActivityCounter, StreamTimeouts};
 
 /// How long a client of a gateway may pause in a request body, unless policy sets `idle_timeout`.
-const GATEWAY_PAUSE_MAX: Duration = Duration::from_secs(60);
+pub(super) const GATEWAY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The response to a client that stopped sending its body.
 pub(super) const PAUSED_TOO_LONG: Reject = Reject {

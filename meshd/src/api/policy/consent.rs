@@ -43,6 +43,7 @@ pub(super) fn check(
                 warnings.extend(check_gateway(state, files, table, principal)?);
                 let Some(options) = object.service_options() else { continue };
                 check_import(state, options)?;
+                check_foreign_names(state, options)?;
                 declared.insert(&options.service, Some(options));
                 warnings.extend(check_hook(state, options, principal)?);
             }
@@ -167,6 +168,21 @@ fn check_gateway(
     let old = state.policy.services.get(from).and_then(|entry| entry.external.as_ref());
     let is_stored = state.egress(from) == Some(new) && old.map(|(it, _)| target(it)) == new_target;
     missing_consent(&format!("external.{from}"), &table.origin, from, to, is_stored).map(Some)
+}
+
+/// Verifiers outside the mesh would take the service for whoever has such a name.
+fn check_foreign_names(state: &MeshState, table: &ServiceOptions) -> Result<(), Failure> {
+    let (old, new) = (state.options(&table.service).map(|old| &old.options), &table.options);
+    let is_granted = |name: &&String| {
+        old.is_some_and(|old| old.dns_names.iter().chain(&old.jwt_subject).any(|own| own == *name))
+    };
+    match new.dns_names.iter().chain(&new.jwt_subject).find(|name| !is_granted(name)) {
+        Some(name) => Err(forbidden(format!(
+            "{}: service.{} gets the name {name}: only an admin can add dns_names or jwt_subject",
+            table.origin, table.service
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// An import under the operator's own name would lead to a service whose owner has not consented.

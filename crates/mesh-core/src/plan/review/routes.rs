@@ -51,6 +51,17 @@ pub(super) struct RoutePair<'a> {
     service: Option<&'a ServiceRoutes>,
 }
 
+pub(super) const BUFFERING_RISK: &str =
+    "an application may need a body's length, or else the body while it arrives";
+pub(super) const SLOW_CLIENTS_RISK: &str = "slow clients would hold the application's workers";
+
+/// Returns whether each of `others` is within one of `networks`.
+pub(super) fn covers_all(
+    networks: &[crate::intercept::Net], others: &[crate::intercept::Net],
+) -> bool {
+    others.iter().all(|other| networks.iter().any(|network| network.covers(other)))
+}
+
 impl Review<'_> {
     pub(super) fn routes(
         &self, table: &str, target: &RecordTarget, old: RouteTable<'_>, new: RouteTable<'_>,
@@ -295,6 +306,10 @@ impl RoutePair<'_> {
                 rewrite_query,
                 redirect_query,
                 rewrites_responses,
+                buffer_requests,
+                buffer_responses,
+                allow_clients,
+                deny_clients,
                 // Replayed.
                 unless: _,
                 // Judged with the first.
@@ -328,6 +343,15 @@ impl RoutePair<'_> {
         unknown("rewrite.responses", is_changed, "clients would get other redirects and cookies");
         let is_changed = *forwarded_prefix != old.forwarded_prefix;
         unknown("forwarded_prefix", is_changed, "the application would build other links");
+        let is_changed = *buffer_requests != old.buffer_requests;
+        unknown("buffer_requests", is_changed, BUFFERING_RISK);
+        let is_lost = *buffer_responses != old.buffer_responses && *buffer_responses != Some(true);
+        unknown("buffer_responses", is_lost, SLOW_CLIENTS_RISK);
+        let is_narrower = !allow_clients.is_empty()
+            && (old.allow_clients.is_empty() || !covers_all(allow_clients, &old.allow_clients));
+        unknown("allow_clients", is_narrower, "the addresses of clients are not recorded");
+        let is_wider = !covers_all(&old.deny_clients, deny_clients);
+        unknown("deny_clients", is_wider, "the addresses of clients are not recorded");
     }
 
     fn check_answer(&self, answer: &DirectResponse) {

@@ -85,6 +85,12 @@ impl Review<'_> {
                 "a token would no longer be issued, and its use is not recorded",
             );
         }
+        if !old_options.jwt.is_empty() && old_options.jwt_subject != new_options.jwt_subject {
+            self.unknown(format!("{table}/jwt_subject"), "verifiers expect the current subject");
+        }
+        if loses(&old_options.dns_names, &new_options.dns_names) {
+            self.unknown(format!("{table}/dns_names"), "clients outside may verify a removed name");
+        }
         if old_options.is_transparent() && !new_options.is_transparent() {
             let risk = "calls to its addresses go in plaintext again, which a strict port refuses";
             self.unknown(format!("{table}/transparent"), risk);
@@ -290,6 +296,8 @@ fn check_options(
         // Judged whatever its traffic is.
         transparent: _,
         jwt: _,
+        jwt_subject: _,
+        dns_names: _,
         jwt_issuer: _,
         exported_to: _,
         peer_trust: _,

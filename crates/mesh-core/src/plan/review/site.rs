@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::routes::check_header_changes;
+use super::routes::{BUFFERING_RISK, SLOW_CLIENTS_RISK, check_header_changes, covers_all};
 use super::{Review, TableCheck};
 use crate::compile::site_routes;
 use crate::name::ServiceName;
@@ -124,12 +124,18 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
         pass_preflights,
         basic_auth,
         client_headers,
+        public_clients,
+        buffer_requests,
+        buffer_responses,
         #[cfg(test)]
             sample_restriction: _,
     } = new;
     check.unknown("default", old.is_default && !is_default, "requests for other hosts get 404");
     let is_stricter = (basic_auth.as_ref())
-        .is_some_and(|new| old.basic_auth.as_ref().is_none_or(|old| !old.covers(new)));
+        .is_some_and(|new| old.basic_auth.as_ref().is_none_or(|old| !old.covers(new)))
+        || basic_auth.is_some() && !covers_all(public_clients, &old.public_clients);
+    check.unknown("buffer_requests", *buffer_requests != old.buffer_requests, BUFFERING_RISK);
+    check.unknown("buffer_responses", old.buffer_responses && !buffer_responses, SLOW_CLIENTS_RISK);
     check.unknown("basic_auth", is_stricter, "clients without a password would get 401");
     let is_lost =
         old.client_headers.iter().any(|(name, old)| client_headers.get(name) != Some(old));

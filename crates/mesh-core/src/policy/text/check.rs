@@ -25,7 +25,7 @@ use crate::policy::{
     CheckContext, Defaults, DirectResponse, Extension, ExtensionKind, External, Fallback,
     HeaderChanges, HeaderMatch, Limit, Mirror, Origin, PathMatch, PolicyFile, PolicyObject,
     Protocol, QueryMatch, Resilience, Respond, Route, RouteActions, RouteMatch, Rule, RuleKind,
-    SamenessGroup, ServiceOptions, ServicePolicy, SpiffePolicy, Target, ValueMatch,
+    SamenessGroup, ServiceOptions, ServicePolicy, SiteOptions, SpiffePolicy, Target, ValueMatch,
 };
 
 /// An error in a policy as a whole.
@@ -179,7 +179,7 @@ pub(crate) fn run_checks(
             }
         }
     }
-    checker.patterns(files);
+    checker.patterns(files, mode.level);
     checker.pattern_rules(files, scope);
     checker.site_conflicts(files, mode.level);
     checker.authorize_cycle(files);
@@ -347,9 +347,13 @@ impl<'a> Checker<'a> {
                         "external.{name} is outside of the mesh, where callers are not disclosed"
                     )
                 }
-                ("jwt", _) if self.externals.contains_key(name) => {
+                ("jwt" | "jwt_subject" | "dns_names", _) if self.externals.contains_key(name) => {
                     format!("external.{name} is outside of the mesh, where no agent runs: remove the key")
                 }
+                ("jwt_subject", _) if service_options.options.jwt.is_empty() => {
+                    "it gets no JWTs: list their audiences under jwt".to_owned()
+                }
+                ("jwt_subject" | "dns_names", _) => continue,
                 ("jwt", _) if self.has_jwt_issuer => continue,
                 ("jwt", _) => "no file has [spiffe]: an admin must add it, with an issuer".to_owned(),
                 ("users" | "authorize", _) if self.externals.contains_key(name) => {
@@ -463,7 +467,7 @@ impl<'a> Checker<'a> {
 
     /// Limits the number of regexes, because each uses memory on every host that calls or runs the
     /// service.
-    fn patterns(&mut self, files: &[&PolicyFile]) {
+    fn patterns(&mut self, files: &[&PolicyFile], level: u32) {
         let mut counts: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         for (file_index, file) in files.iter().enumerate() {
             // Sites have a higher limit, which `site_conflicts` checks.
@@ -471,6 +475,11 @@ impl<'a> Checker<'a> {
                 let count = counts.entry(object.service()).or_default();
                 let before = *count;
                 *count += patterns(object);
+                if let PolicyObject::Options(table) = object
+                    && !Feature::RouteClients.is_supported_at(level)
+                {
+                    *count += table.options.sites.values().map(unless_patterns).sum::<usize>();
+                }
                 if before <= PATTERNS_PER_SERVICE_MAX && *count > PATTERNS_PER_SERVICE_MAX {
                     let message = format!(
                         "routes and rules of {} have more than {PATTERNS_PER_SERVICE_MAX} patterns",
@@ -624,24 +633,34 @@ impl CheckContext for Checker<'_> {
     }
 }
 
-/// Counts the regexes in `object`.
+fn is_regex(value: &&ValueMatch) -> bool {
+    matches!(value, ValueMatch::Regex(_))
+}
+
+fn match_patterns(path: &PathMatch, headers: &[HeaderMatch], query: &[QueryMatch]) -> usize {
+    let values = headers.iter().map(|one| &one.value).chain(query.iter().map(|one| &one.value));
+    usize::from(matches!(path, PathMatch::Regex(_))) + values.filter(is_regex).count()
+}
+
+/// Counts the regexes in `unless` of the routes of a site.
+fn unless_patterns(site: &SiteOptions) -> usize {
+    let all = site.routes.values().flat_map(|keys| &keys.unless);
+    all.map(|one| match_patterns(&one.path, &one.headers, &one.query)).sum()
+}
+
+/// Counts the regexes in `object`, other than those in `unless`.
 fn patterns(object: &PolicyObject) -> usize {
-    let path = |path: &PathMatch| usize::from(matches!(path, PathMatch::Regex(_)));
-    let value = |value: &ValueMatch| usize::from(matches!(value, ValueMatch::Regex(_)));
-    let headers = |all: &[HeaderMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
-    let query = |all: &[QueryMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
-    let of_route = |m: &RouteMatch| path(&m.path) + headers(&m.headers) + query(&m.query);
+    let of_route = |m: &RouteMatch| match_patterns(&m.path, &m.headers, &m.query);
     match object {
         PolicyObject::Service(_) | PolicyObject::Site(_) => {
             object.routes().iter().map(|route| of_route(&route.matches)).sum()
         }
         PolicyObject::Rule(Rule { http, .. }) | PolicyObject::Limit(Limit { http, .. }) => {
-            http.iter().map(|m| path(&m.path) + headers(&m.headers)).sum()
+            http.iter().map(|m| match_patterns(&m.path, &m.headers, &[])).sum()
         }
         PolicyObject::Options(table) => {
             let claims = table.options.rules.values().flat_map(|rule| rule.claims.values());
-            let routes = table.options.sites.values().flat_map(|site| site.routes.values());
-            claims.map(value).chain(routes.flat_map(|keys| &keys.unless).map(of_route)).sum()
+            claims.filter(is_regex).count()
         }
         PolicyObject::External(_)
         | PolicyObject::Issuer(_)

@@ -49,7 +49,8 @@ pub(super) fn read(
 ) -> RouteActions {
     let answer = direct_response(reader, table);
     if has_direct_response(table) {
-        for key in ["to", "rewrite", "mirror", "max_body_size", "forwarded_prefix"] {
+        let of_bodies = ["max_body_size", "buffer_requests", "buffer_responses"];
+        for key in ["to", "rewrite", "mirror", "forwarded_prefix"].into_iter().chain(of_bodies) {
             if let Some(value) = table.get(key) {
                 let message = format!("{key} cannot be combined with redirect or respond");
                 reader.error(value.span(), message);

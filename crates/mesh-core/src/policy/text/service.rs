@@ -266,8 +266,15 @@ fn route_matches(reader: &mut TomlReader<'_>, route: &Table<'_, '_>) -> Vec<Rout
 
 fn route_targets(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Vec<Target> {
     let context = "on the route of a service: set it on the route of a site";
-    if let Some(value) = table.get("forwarded_prefix") {
-        reader.error(value.span(), format!("forwarded_prefix has no effect {context}"));
+    let of_sites = [
+        "forwarded_prefix",
+        "buffer_requests",
+        "buffer_responses",
+        "allow_clients",
+        "deny_clients",
+    ];
+    for (key, value) in of_sites.into_iter().filter_map(|key| Some((key, table.get(key)?))) {
+        reader.error(value.span(), format!("{key} has no effect {context}"));
     }
     if let Some(value) = table.get("unless") {
         let message = "only the route of a site takes unless: put a route for those requests first";

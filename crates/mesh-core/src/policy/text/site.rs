@@ -297,17 +297,17 @@ pub(super) fn print(out: &mut String, site: &Site, options: Option<&SiteOptions>
         pair(out, key, (!nets.is_empty()).then(|| strings(nets)));
     }
     pair(out, "client_rate", site.client_rate.map(|rate| string(&rate.to_string())));
-    let keys = Vec::from_iter(options.into_iter().flat_map(SiteOptions::set_keys));
-    let print_keys = |out: &mut String, is_of_login: bool| {
-        for key in keys.iter().filter(|key| key.name.starts_with("login.") == is_of_login) {
-            pair(out, key.name.trim_start_matches("login."), options.map(key.print));
-        }
-    };
-    print_keys(out, false);
+    for (key, value) in options.into_iter().flat_map(SiteOptions::pairs) {
+        pair(out, key, Some(value).filter(|_| key != "login"));
+    }
     if let Some(login) = &site.login {
         line(out, &format!("\n[site.{name}.login]"));
         login::print(out, login);
-        print_keys(out, true);
+        for key in options.into_iter().flat_map(SiteOptions::set_keys) {
+            if let Some(inner) = key.name.strip_prefix("login.") {
+                pair(out, inner, options.map(key.print));
+            }
+        }
     }
     print_routes(out, &format!("site.{name}"), &site.routes, options.map(|keys| &keys.routes));
 }

@@ -1,5 +1,6 @@
 //! The routes of a service or a site.
 
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
 use mesh_core::identity::SpiffeId;
 use mesh_core::inspect::Inspector;
 use mesh_core::name::{ServiceName, SiteName};
-use mesh_core::policy::{HeaderChanges, Mirror, PathMatch, ProxyOptions, RouteOptions};
+use mesh_core::policy::{HeaderChanges, Mirror, PathMatch, ProxyOptions, RouteMatch, RouteOptions};
 use mesh_core::recording::Matchers;
 use mesh_core::resource::{
     CompiledRoute, CompiledSite, Cors, DirectResponse, Rewrite, RouteActions, ServiceRoutes,
@@ -72,6 +73,13 @@ impl RouteTable {
     /// Returns the route at the position `index`.
     pub(crate) fn route(&self, index: usize) -> Option<&Route> {
         self.whole_routes.get(index)
+    }
+
+    /// Returns whether `client` may go on with a request that a route with `matched` has taken.
+    pub(crate) fn keeps_client(&self, matched: &RouteMatch, client: IpAddr) -> bool {
+        let all = self.compiled.routes.iter().zip(&self.whole_routes);
+        let mut same = all.filter(|(route, _)| route.matches == *matched).peekable();
+        same.peek().is_none() || same.any(|(_, keys)| keys.allows_client(client))
     }
 
     /// Returns what the routes look at in a request.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Checker, patterns};
+use super::{Checker, patterns, unless_patterns};
 use crate::feature::Feature;
 use crate::limits::PATTERNS_PER_SERVICE_MAX;
 use crate::name::ServiceName;
@@ -92,7 +92,7 @@ impl Checker<'_> {
         let is_large = Feature::LargeEdges.is_supported_at(level);
         let sites_max = if is_large { SITES_PER_GATEWAY_MAX } else { LEVEL_4_SITES_MAX };
         let mut owners: BTreeMap<String, &Site> = BTreeMap::new();
-        let mut totals: BTreeMap<&ServiceName, [usize; 2]> = BTreeMap::new();
+        let mut totals: BTreeMap<&ServiceName, [usize; 3]> = BTreeMap::new();
         for (file_index, file) in files.iter().enumerate() {
             for object in &file.objects {
                 let PolicyObject::Site(site) = object else { continue };
@@ -113,10 +113,13 @@ impl Checker<'_> {
                         owners.insert(claim, site);
                     }
                 }
-                let [sites, regexes] = totals.entry(gateway).or_default();
+                let keys = self.index.site_options.get(&site.name);
+                let own_unless = keys.map_or(0, |keys| unless_patterns(keys));
+                let [sites, regexes, unless] = totals.entry(gateway).or_default();
                 for (what, total, added, max) in [
                     ("sites", sites, 1, sites_max),
                     ("patterns", regexes, patterns(object), PATTERNS_PER_GATEWAY_MAX),
+                    ("patterns in unless", unless, own_unless, PATTERNS_PER_GATEWAY_MAX),
                 ] {
                     if *total <= max && *total + added > max {
                         let message = format!("gateway {gateway} has more than {max} {what}");

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use crate::limits::MATCH_PARTS_MAX;
+use crate::policy::keys::KeyTable;
 use crate::policy::text::route_action::path_prefix;
 use crate::policy::text::values::header_entries;
-use crate::policy::{BasicAuth, ClientAttribute, FieldName, header_name, is_forwarding_header};
+use crate::policy::{
+    BasicAuth, ClientAttribute, FieldName, SiteOptions, header_name, is_forwarding_header,
+};
 use crate::tomltext::{Keys, TomlReader, Value, inline, string, strings};
 
 const BASIC_AUTH: Keys =
@@ -27,7 +30,7 @@ pub(in crate::policy) fn basic_auth(
     reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
 ) -> Option<BasicAuth> {
     let table = reader.table(key, value, "a table such as { secret = \"htpasswd\" }")?;
-    reader.keys(&table, &BASIC_AUTH);
+    reader.keys_and(&table, &BASIC_AUTH, SiteOptions::names_in("basic_auth"));
     let [paths, public_paths] = ["paths", "public_paths"].map(|key| {
         reader.list_of(&table, key, "/admin", PATHS_MAX, |reader, item| {
             path_prefix(reader, key, item)

@@ -7,7 +7,7 @@ const CASES: &[(&str, &str)] = &[
     ("[service.a]\nprotocal = \"http\"", "2:1: unknown key \"protocal\", expected \"protocol\""),
     (
         "[service.a]\nxyz = 1",
-        "2:1: unknown key \"xyz\", expected \"protocol\", \"timeout\", \"connect_timeout\", \"access\", \"balance\", \"fault\", \"subset\", \"route\", \"per_try_timeout\", \"idle_timeout\", \"stream_timeout\", \"retry\", \"hedge\", \"outlier\", \"circuit\", \"concurrency\", \"trace\", \"path_allows\", \"trusted_proxies\", \"upgrades\", \"preserve_header_case\", \"proxy_protocol\", \"max_header_size\", \"max_concurrent_streams\", \"accept_routes_from\", \"users\", \"claim_headers\", \"authorize\", \"preserve_host\", \"clustered\", \"transparent\", \"preserve_source_address\", \"on_unhealthy\", \"peer_timeout\", \"host_connection_limit\", \"ports\", \"import\", \"failover\" or \"jwt\"",
+        "2:1: unknown key \"xyz\", expected \"protocol\", \"timeout\", \"connect_timeout\", \"access\", \"balance\", \"fault\", \"subset\", \"route\", \"per_try_timeout\", \"idle_timeout\", \"stream_timeout\", \"retry\", \"hedge\", \"outlier\", \"circuit\", \"concurrency\", \"trace\", \"path_allows\", \"trusted_proxies\", \"upgrades\", \"preserve_header_case\", \"proxy_protocol\", \"max_header_size\", \"max_concurrent_streams\", \"accept_routes_from\", \"users\", \"claim_headers\", \"authorize\", \"preserve_host\", \"clustered\", \"transparent\", \"preserve_source_address\", \"on_unhealthy\", \"peer_timeout\", \"host_connection_limit\", \"ports\", \"import\", \"failover\", \"jwt\", \"jwt_subject\" or \"dns_names\"",
     ),
     (
         "[service.a]\n\"рrotocol\" = \"http\"",
