@@ -45,6 +45,7 @@ pub(crate) mod logout;
 pub(crate) mod man;
 pub(crate) mod members;
 pub(crate) mod net;
+pub(crate) mod nginx;
 pub(crate) mod node;
 pub(crate) mod output_file;
 pub(crate) mod peer;

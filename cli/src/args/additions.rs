@@ -21,6 +21,7 @@ use crate::commands::login::sso::SsoArgs;
 use crate::commands::net::args::WatchArgs;
 use crate::commands::net::outlast::{OutlastArgs, outlast};
 use crate::commands::net::watch;
+use crate::commands::nginx;
 use crate::commands::node::release;
 use crate::commands::output_file::ForceArgs;
 use crate::commands::peer::{self, PeerArgs};
@@ -195,6 +196,11 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         path: &["rollout", "history"],
         args: HistoryArgs::augment_args,
         run: Some(|context| Box::pin(history(context))),
+    },
+    Addition {
+        path: &["import", "nginx"],
+        args: nginx::run::ImportNginxArgs::augment_args,
+        run: Some(|context| Box::pin(async { nginx::run::run(context) })),
     },
     Addition {
         path: &["site", "rotate-keys"],

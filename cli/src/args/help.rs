@@ -26,7 +26,7 @@ const SUMMARIES: &[(&str, &str)] = &[
     ("service", "Register, inspect and drain services; manage secrets and quotas"),
     ("policy", "Check policy files; inspect and roll back applied policy"),
     ("traffic", "Watch rates, latency, live requests and denials"),
-    ("gateway", "Manage sites, and end users' API keys and sessions"),
+    ("gateway", "Manage and import sites, and end users' API keys and sessions"),
     ("consul", "Import Consul's configuration; use its KV store"),
     ("node", "List, drain and remove nodes; manage groups of hosts"),
     ("agent", "Reload an agent, inspect its proxy, intercept its host's traffic"),

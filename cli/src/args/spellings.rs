@@ -57,6 +57,7 @@ pub(super) const SPELLINGS: &[Spelling] = &[
     Moved("site", "gateway site"),
     Moved("key", "gateway key"),
     Moved("user", "gateway user"),
+    Moved("import nginx", "gateway import"),
     Moved("leave", "node leave"),
     Moved("group", "node group"),
     Moved("proxy", "agent proxy"),

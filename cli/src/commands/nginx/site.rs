@@ -1,0 +1,281 @@
+//! Translates server blocks into sites, and declares the services that they lead to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use mesh_core::name::ServiceName;
+use mesh_core::path::host_and_port;
+use serde_json::{Value, json};
+
+use super::config::Directive;
+use super::forwarding::{FILES, Forwarder, body_keys, unique_name};
+use super::locations::{self, Location};
+use super::notes::{Gap, Notes};
+use super::patterns::Paths;
+use super::route::{Route, table};
+use super::scope::{Scope, named, review};
+use super::{passwords, rewrites};
+
+/// What the sites of one import share.
+struct Import<'a> {
+    gateway: &'a ServiceName,
+    http: &'a [Directive],
+    hosts: BTreeSet<String>,
+    sites: BTreeSet<String>,
+    services: BTreeMap<String, String>,
+    has_default: bool,
+    notes: Notes,
+}
+
+/// Returns the policy for the server blocks in `config`, if there are any.
+pub(super) fn translate(config: &[Directive], gateway: &ServiceName) -> (Option<String>, Notes) {
+    let http = named(config, &["http"]).pop().map_or(config, |http| &http.block);
+    let (hosts, sites, services, mut notes) = <(_, _, _, Notes)>::default();
+    for other in named(config, &["stream", "mail"]) {
+        notes.differs(other, "it is left out: see TCP sites");
+    }
+    let mut import = Import { gateway, http, hosts, sites, services, has_default: false, notes };
+    let mut servers = named(http, &["server"]);
+    // A name belongs to one site, and one with TLS also redirects from HTTP.
+    servers.sort_by_key(|server| !has_tls(server));
+    let mut policy =
+        String::from_iter(servers.into_iter().filter_map(|server| import.site(server)));
+    for (address, service) in &import.services {
+        let keys = json!({ "protocol": "http", "trusted_proxies": [gateway] });
+        policy.extend([&table(&format!("service.{service}"), &keys), "\n"]);
+        policy.extend([&table(&format!("[allow.{service}]"), &json!({ "from": [gateway] })), "\n"]);
+        let upstream = named(http, &["upstream"]).into_iter().find(|one| one.arg(0) == address);
+        let (servers, others): (Vec<_>, Vec<_>) =
+            upstream.iter().flat_map(|one| &one.block).partition(|one| one.name == "server");
+        for other in
+            others.into_iter().chain(servers.iter().copied().filter(|one| one.args.len() > 1))
+        {
+            import.notes.differs(other, "set balancing, weights and checks for the service");
+        }
+        let at = Vec::from_iter(servers.iter().map(|server| server.arg(0))).join(", ");
+        let at = if address == FILES && at.is_empty() {
+            "nginx's port"
+        } else if at.is_empty() {
+            address
+        } else {
+            &at
+        };
+        import.notes.step(&format!("register the service {service}, which is at {at}"));
+    }
+    ((!policy.is_empty()).then(|| policy.trim_end().to_owned()), import.notes)
+}
+
+fn has_tls(server: &Directive) -> bool {
+    let is_secure = |one: &Directive| match one.name.as_str() {
+        "listen" => one.args.iter().any(|arg| arg == "ssl" || arg == "quic"),
+        name => name == "ssl" && one.arg(0) == "on",
+    };
+    server.block.iter().any(is_secure)
+}
+
+impl Import<'_> {
+    fn site(&mut self, server: &Directive) -> Option<String> {
+        let scope = Scope::default().inside(self.http).inside(&server.block);
+        let mut keys = body_keys(&scope);
+        let name = self.set_hosts(&mut keys, server)?;
+        let mut gaps = review(self.http, &mut self.notes);
+        gaps.extend(review(&server.block, &mut self.notes));
+        gaps.extend(self.set_tls(&mut keys, &name, server, &scope).err());
+        self.set_clients(&mut keys, server, &scope);
+        keys["gateway"] = json!(self.gateway);
+        keys["compress"] = scope.has("gzip", "on").then_some(true).into();
+
+        let mut all = locations::collect(server, &scope, &mut gaps, &mut self.notes);
+        let secret = format!("{name}-users");
+        let passwords = passwords::translate(&mut all, &secret, &mut self.notes);
+        passwords.file.iter().for_each(|file| self.set_secret(&secret, &[file]));
+        keys["basic_auth"] = passwords.settings;
+        let mut forwarder = Forwarder {
+            site: &name,
+            services: &mut self.services,
+            client_headers: BTreeMap::new(),
+            site_keys: body_keys(&scope),
+            notes: &mut self.notes,
+        };
+        let everything = Route::new(server, json!({ "path_prefix": "/" }));
+        let (mut routes, has_ended) = own_routes(&everything, &scope, &mut gaps, &mut forwarder);
+        if !has_ended {
+            routes.extend(location_routes(&mut all, passwords.routes, &mut forwarder));
+        }
+        keys["client_headers"] = json!(forwarder.client_headers);
+        routes.splice(0..0, everything.guard(gaps, &mut self.notes));
+        routes.extend(routes.is_empty().then(|| everything.responding(404)));
+        let routes = String::from_iter(routes.iter().map(|route| route.print(&name)));
+        Some(format!("{}{routes}\n", table(&format!("site.{name}"), &keys)))
+    }
+
+    /// Returns the site's name, or `None` if other sites have all of its hosts.
+    fn set_hosts(&mut self, keys: &mut Value, server: &Directive) -> Option<String> {
+        let (mut hosts, names) = (Vec::new(), named(&server.block, &["server_name"]));
+        let mut listens = named(&server.block, &["listen"]).into_iter().flat_map(|one| &one.args);
+        let mut is_default = names.is_empty() || listens.any(|arg| arg.starts_with("default"));
+        for (directive, text) in
+            names.iter().flat_map(|one| one.args.iter().map(move |arg| (one, arg)))
+        {
+            let (text, bare) =
+                (text.to_lowercase(), text.trim_start_matches("*.").trim_start_matches('.'));
+            match host_and_port(bare) {
+                _ if matches!(text.as_str(), "_" | "") => is_default = true,
+                Ok((bare, None)) if text.starts_with('.') => {
+                    hosts.extend([bare.to_string(), format!("*.{bare}")])
+                }
+                Ok((_, None)) => hosts.push(text),
+                _ => self.notes.differs(directive, &format!("{text} is left out: list the names")),
+            }
+        }
+        let count = hosts.len();
+        hosts.retain(|host| self.hosts.insert(host.clone()));
+        is_default &= !self.has_default && (count == 0 || !hosts.is_empty());
+        if hosts.len() < count || hosts.is_empty() && !is_default {
+            let how = "a name belongs to one site, which redirects HTTP to HTTPS if it has tls";
+            self.notes.differs(server, how);
+        }
+        self.has_default |= is_default;
+        hosts.extend((is_default && hosts.is_empty()).then(|| "default.invalid".to_owned()));
+        let name = unique_name(hosts.first()?, |name| self.sites.contains(name));
+        self.sites.insert(name.clone());
+        (keys["hosts"], keys["default"]) = (hosts.into(), is_default.then_some(true).into());
+        Some(name)
+    }
+
+    fn set_tls(
+        &mut self, keys: &mut Value, name: &str, server: &Directive, scope: &Scope<'_>,
+    ) -> Result<(), Gap> {
+        keys["tls"] = false.into();
+        if !has_tls(server) {
+            return Ok(());
+        }
+        let secret = format!("{name}-tls");
+        let files = ["ssl_certificate", "ssl_certificate_key"];
+        self.set_secret(
+            &secret,
+            &files.map(|name| scope.get(name).map_or("FILE", |file| file.arg(0))),
+        );
+        keys["tls"] = json!({ "secret": secret });
+        let Some(verify) = scope.get("ssl_verify_client").filter(|verify| verify.arg(0) != "off")
+        else {
+            return Ok(());
+        };
+        let read = |file: &Directive| {
+            let text = std::fs::read_to_string(file.arg(0));
+            text.map_err(|error| Gap::new(file, &error.to_string()))
+        };
+        let ca = scope.get("ssl_client_certificate").filter(|_| verify.arg(0) == "on");
+        let ca =
+            read(ca.ok_or_else(|| Gap::new(verify, "write client_certificates for the site"))?)?;
+        let crl = scope.get("ssl_crl").map(read).transpose()?;
+        keys["client_certificates"] = json!({ "ca": ca, "crl": crl });
+        Ok(())
+    }
+
+    /// Translates the address that nginx listens on, and its limit on requests.
+    fn set_clients(&mut self, keys: &mut Value, server: &Directive, scope: &Scope<'_>) {
+        let listens = named(&server.block, &["listen"]);
+        let ip = |listen: &&Directive| {
+            let text = listen.arg(0).replace("localhost", "127.0.0.1");
+            let ip = text.parse::<SocketAddr>().map(|address| address.ip());
+            ip.or(text.trim_matches(['[', ']']).parse::<IpAddr>()).ok()
+        };
+        let is_local = |listen: &&Directive| {
+            ip(listen).is_some_and(|ip| ip.is_loopback()) || listen.arg(0).starts_with("unix:")
+        };
+        if !listens.is_empty() && listens.iter().all(is_local) {
+            keys["allow_clients"] = json!(["127.0.0.0/8", "::1"]);
+        }
+        for listen in listens.iter().filter(|listen| !is_local(listen)) {
+            let usual =
+                ["80", "443", "[::]:80", "[::]:443", "*:80", "*:443", "0.0.0.0:80", "0.0.0.0:443"];
+            if !usual.contains(&listen.arg(0))
+                || listen.args.iter().any(|arg| arg == "proxy_protocol")
+            {
+                let how = "the site is open on all of the gateway's listeners: if only some \
+                           clients reach this address or port, set allow_clients";
+                self.notes.differs(listen, how);
+            }
+        }
+        let own = scope.get("limit_req");
+        let inner = named(&server.block, &["location"]).into_iter();
+        for limit in inner.flat_map(|location| named(&location.block, &["limit_req"])) {
+            self.notes
+                .differs(limit, "THIS LIMIT IS NOT ENFORCED: write a [[limit]] for the service");
+        }
+        if let Some(limit) = own {
+            let zone = format!("{}:", limit.arg(0));
+            let is_own = |one: &&Directive| {
+                one.arg(0).ends_with("remote_addr")
+                    && one.args.iter().any(|arg| arg.starts_with(&zone))
+            };
+            let zone = named(self.http, &["limit_req_zone"]).into_iter().find(is_own);
+            let rate =
+                zone.iter().flat_map(|zone| &zone.args).find_map(|arg| arg.strip_prefix("rate="));
+            keys["client_rate"] = rate.map(|rate| rate.replace("r/", "/")).into();
+            self.notes.differs(
+                limit,
+                match rate {
+                    Some(_) => {
+                        "client_rate has no queue and no separate burst, and responds with 429"
+                    }
+                    None => "THIS LIMIT IS NOT ENFORCED: set client_rate for the site",
+                },
+            );
+        }
+    }
+
+    fn set_secret(&mut self, secret: &str, files: &[&str]) {
+        let flags = String::from_iter(
+            files.iter().map(|file| format!(" --file '{}'", file.replace('\'', r"'\''"))),
+        );
+        let gateway = self.gateway;
+        self.notes
+            .step(&format!("run: mesh service secret set {secret} --service {gateway}{flags}"));
+    }
+}
+
+/// Returns the routes for what a server does before it looks for a location, and whether they take
+/// all requests.
+fn own_routes(
+    everything: &Route, scope: &Scope<'_>, gaps: &mut Vec<Gap>, forwarder: &mut Forwarder<'_>,
+) -> (Vec<Route>, bool) {
+    let (mut routes, paths) = (Vec::new(), Paths::Prefix("/".to_owned()));
+    for directive in scope.own(&rewrites::NAMES) {
+        let translated = rewrites::translate(directive, everything, &paths, forwarder.notes);
+        let Some(route) = translated.transpose() else { continue };
+        let route = route.and_then(|mut route| {
+            forwarder.add_headers(&mut route, scope);
+            match route.keys["rewrite"].is_null() {
+                true => route.checked(directive),
+                false => Err(Gap::new(directive, "no route is chosen after a rewrite")),
+            }
+        });
+        routes.extend(route.map_err(|gap| gaps.push(gap)));
+        if directive.name == "return" {
+            return (routes, true);
+        }
+    }
+    (routes, false)
+}
+
+/// `after_exact` are further routes that follow those of exact paths.
+fn location_routes(
+    all: &mut [Location<'_>], mut after_exact: Vec<Route>, forwarder: &mut Forwarder<'_>,
+) -> Vec<Route> {
+    let gaps = Vec::from_iter(all.iter_mut().map(|one| std::mem::take(&mut one.gaps)));
+    after_exact.splice(0..0, all.iter().filter_map(|one| one.slash_redirect(all, false)));
+    after_exact.dedup_by(|one, other| one.keys == other.keys);
+    let mut routes = Vec::new();
+    for (location, mut gaps) in all.iter().zip(gaps) {
+        if !matches!(location.paths, Paths::Exact(_)) {
+            routes.append(&mut after_exact);
+        }
+        let (base, mut own) = (location.base(all), Vec::new());
+        gaps.extend(location.add_routes(&base, forwarder, &mut own).err());
+        routes.extend(base.guard(gaps, forwarder.notes).into_iter().chain(own));
+    }
+    routes.append(&mut after_exact);
+    routes
+}

@@ -1,0 +1,92 @@
+//! Tests of single translations. `tests/compat/gateway/test_nginx_import.py` compares generated
+//! files with nginx itself.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use super::notes::Notes;
+use super::{config, site};
+use crate::error::CliError;
+
+fn read(text: &str) -> Result<Vec<config::Directive>, CliError> {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("site.conf");
+    std::fs::write(&file, text).unwrap();
+    config::read(&file)
+}
+
+fn import(server: &str) -> (String, Notes) {
+    let config = read(&format!("server {{ server_name a.test; {server} }}")).unwrap();
+    let (policy, notes) = site::translate(&config, &"edge".parse().unwrap());
+    let policy = policy.unwrap();
+    mesh_core::policy::text::parse("a.toml", &policy).unwrap();
+    (policy, notes)
+}
+
+#[test]
+fn words_are_those_of_nginx() {
+    let config =
+        read(r#"a https://$host$request_uri "b \"c\" \d" 'e' /f#g ($h = "i"); # j"#).unwrap();
+    let expected = ["https://$host$request_uri", r#"b "c" \d"#, "e", "/f#g", "($h", "=", "i", ")"];
+    assert_eq!(config[0].args, expected);
+}
+
+#[test]
+fn unreadable_input_is_an_error() {
+    for (text, expected) in [
+        ("server { include absent.conf; }", "might restrict access"),
+        ("include site.conf;", "includes itself"),
+        ("server { listen 80;", "line 1"),
+        (&"a {".repeat(100_000), "blocks are nested"),
+    ] {
+        let error = read(text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn whatever_might_refuse_a_request_closes_its_location() {
+    for directive in [
+        "auth_request /auth;",
+        "access_by_lua_block { ngx.exit(403) }",
+        "if ($invalid_referer) { return 403; }",
+        "if ($http_a = b) { proxy_pass http://other; }",
+        "rewrite ^/a$ /b last;",
+        "try_files $uri =404;",
+        "allow example.com;",
+        "auth_basic $realm; auth_basic_user_file users;",
+    ] {
+        let (policy, notes) =
+            import(&format!("location /a/ {{ {directive} proxy_pass http://app; }}"));
+        assert_eq!(notes.refused.len(), 1, "{directive}");
+        let guard = policy.find("status = 503").unwrap();
+        assert!(policy.find("to = ").is_none_or(|route| guard < route), "{policy}");
+    }
+    let (policy, _) =
+        import("location ~ /a(?<!b) { deny all; } location / { proxy_pass http://app; }");
+    assert!(policy.contains("{ path_prefix = \"/\" }\nrespond = { status = 503 }"), "{policy}");
+}
+
+#[test]
+fn common_directives_have_their_keys() {
+    for (server, expected) in [
+        (
+            "location / { proxy_pass http://app; proxy_read_timeout 7d; }",
+            "idle_timeout = \"86400s\"",
+        ),
+        ("location / { proxy_pass http://[::1]:81; }", "host = \"[::1]:81\", responses = true"),
+        ("client_max_body_size 0; return 204;", "max_body_size = \"1024GiB\""),
+        ("location / {\r\n    return 204;\r\n}\r\n", "status = 204"),
+        ("client_max_body_size 100; return 204;", "max_body_size = \"100B\""),
+        ("return 301 https://b.test$request_uri;", "host = \"b.test\", scheme = \"https\""),
+        ("listen 443 ssl; return 204;", "tls = { secret = \"a-test-tls\" }"),
+        ("listen 127.0.0.1:81; return 204;", "allow_clients = [\"127.0.0.0/8\", \"::1\"]"),
+        ("location / { try_files $uri @a; } location @a { proxy_pass http://b; }", "to = \"b\""),
+        (
+            "location / { proxy_pass http://a; proxy_set_header X-User $b; }",
+            "remove = [\"x-user\"]",
+        ),
+        ("location /a { return 200 \"]\\n[site.b]\"; }", "body = "),
+    ] {
+        let (policy, notes) = import(server);
+        assert!(policy.contains(expected) && notes.refused.is_empty(), "{policy}\n{notes:?}");
+    }
+}
