@@ -66,7 +66,7 @@ fn rewrite(directive: &Directive, base: &Route, paths: &Paths) -> Option<Route> 
         && (!pattern.starts_with(prefix.as_str())
             || pattern[prefix.len()..].starts_with(['?', '*', '{']))
     {
-        route.skip(not_starting_with(prefix));
+        route.skip(json!({ "path_regex": not_starting_with(prefix) }));
     }
     let is_url = ["http://", "https://", "$scheme"].iter().any(|start| to.starts_with(start));
     Some(match directive.arg(2) {
