@@ -105,6 +105,18 @@ def intercepted(fleet: Fleet) -> None:
     fleet.calls_pass(5)
     fleet.sh("app-1", "systemctl restart mesh-net; mesh intercept verify")
     expect("the rules stay active" in fleet.sh("app-1", "journalctl -u mesh-net -n 20"), "the rules were removed")
+    # While both restart, only the copy of the rules is left.
+    chains = "nft list table inet mesh_keep | grep 'chain copy_0_'"
+    eventually("the rules have their copy", 30, lambda: fleet.sh("app-1", chains))
+    kept = fleet.sh("app-1", chains)
+    during = fleet.sh("app-1", f"""
+        mkdir -p /run/systemd/system/mesh-net.service.d
+        printf '[Service]\\nExecStartPre=sleep 4\\n' >/run/systemd/system/mesh-net.service.d/slow.conf
+        systemctl daemon-reload; systemctl restart --no-block nftables mesh-net; sleep 3
+        {chains}
+        rm -r /run/systemd/system/mesh-net.service.d; systemctl start mesh-net; systemctl daemon-reload
+    """)
+    expect(during == kept, f"the copy changed during the restart:\n{kept}\n{during}")
     # Both empty the whole packet filter first. Ours comes back after it.
     for how in ("restart", "reload"):
         fleet.sh("app-1", f"systemctl {how} nftables")

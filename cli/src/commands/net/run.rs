@@ -62,10 +62,15 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
 /// Returns whether systemd is restarting the unit that loads the rules, and there are rules to
 /// load.
 async fn is_restarting(places: &Places) -> bool {
-    let jobs = ["list-jobs", "--no-legend", "--plain", "--full", "mesh-net.service"];
+    is_starting("mesh-net.service").await && matches!(trial::confirmed_at_boot(places), Ok(Some(_)))
+}
+
+/// Returns whether systemd has a job that starts or restarts `unit`.
+pub(super) async fn is_starting(unit: &str) -> bool {
+    let jobs = ["list-jobs", "--no-legend", "--plain", "--full", unit];
     let jobs = subprocess::query("systemctl", &jobs).await;
-    jobs.is_ok_and(|jobs| jobs.stdout.split_whitespace().any(|word| word == "restart"))
-        && matches!(trial::confirmed_at_boot(places), Ok(Some(_)))
+    let is_start = |word: &str| matches!(word, "start" | "restart");
+    jobs.is_ok_and(|jobs| jobs.stdout.split_whitespace().any(is_start))
 }
 
 async fn rules_up(places: &Places) -> Result<(), CliError> {

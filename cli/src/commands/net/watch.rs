@@ -13,7 +13,7 @@ use mesh_net::rule_deletions::RuleDeletions;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 
-use super::run::{load_virtual_ips, virtual_ip_ports};
+use super::run::{is_starting, load_virtual_ips, virtual_ip_ports};
 use super::standby;
 use crate::context::Context;
 use crate::error::CliError;
@@ -79,6 +79,10 @@ async fn heal(
     load: impl AsyncFn() -> Result<String, CliError>,
 ) -> Result<(), CliError> {
     let listing = nft::listing_of(table).await?;
+    // The standby table keeps its copy of the rules that the unit is about to load again.
+    if seen.as_ref().is_some_and(|seen| *seen != listing) && is_starting(unit).await {
+        return Ok(());
+    }
     if seen.as_ref().map_or(!listing.is_empty(), |seen| *seen == listing)
         || !is_active(unit).await?
     {
