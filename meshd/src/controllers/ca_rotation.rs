@@ -95,7 +95,9 @@ async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottl
             .chain(token_expiry::warnings(&controller.node.cluster_state(), now));
         throttle.warn(all.chain(overdue.text()).collect());
     }
-    if !state.supports(Feature::CaRotation) {
+    // Each step is due at a time, and is recorded with one.
+    let is_skewed = controller.credentials.clock_skew.excessive_ms().is_some();
+    if is_skewed || !state.supports(Feature::CaRotation) {
         return;
     }
     let agents = state.rotation().map(|_| controller.agents.all()).unwrap_or_default();

@@ -201,7 +201,7 @@ pub(super) fn replacement(status: &CaStatus) -> String {
         _ => names(&status.away),
     };
     format!(
-        "a new root CA replaces {} immediately, without waiting for any node:\nlive     {live}: each gets new certificates within a minute; until then traffic between hosts fails, and all existing connections are closed\noffline  {offline}: they reconnect automatically, but until then anyone with the old keys can impersonate a server to them\nto do    run `mesh token renew` for each API token, create new join tokens, and replace every copy of ca.pem: all of these refer to the old root CA\n         a token that predates an earlier rotation needs --cacert /var/lib/meshd/roots.pem to renew\nnot done the key-encryption key is unchanged. Anyone who has it and a backup also has the new keys",
+        "a new root CA replaces {} immediately, without waiting for any node:\nlive     {live}: each gets new certificates within a minute; until then traffic between hosts fails, and all existing connections are closed\noffline  {offline}: they reconnect automatically, but until then anyone with the old keys can impersonate a server to them\nto do    run `mesh token renew` for each admin token, create all other tokens again, and replace every copy of ca.pem: all of these refer to the old root CA\n         a token that predates an earlier rotation needs --cacert /var/lib/meshd/roots.pem to renew\nnot done the key-encryption key is unchanged. Anyone who has it and a backup also has the new keys",
         status.anchor.fingerprint
     )
 }
