@@ -158,6 +158,7 @@ features! {
     Buffering = (7, Ignores, "buffer_requests and buffer_responses of sites"),
     PublicClients = (7, Ignores, "clients that need no password"),
     RouteClients = (7, Denies, "allow_clients and deny_clients of routes"),
+    NginxDefaults = (7, Ignores, "rewrite.redirects and basic_auth.pass_password"),
     ForeignNames = (7, Ignores, "dns_names and jwt_subject"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),

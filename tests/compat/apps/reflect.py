@@ -27,6 +27,8 @@ class Handler(BaseHTTPRequestHandler):
             "body": self.rfile.read(int(self.headers.get("content-length", 0))).decode(),
         }
         body = json.dumps(seen).encode()
+        if location := self.headers.get("x-location"):
+            self.send_header("Location", location.replace("HOST", self.headers["host"]))
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

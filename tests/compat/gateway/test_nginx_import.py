@@ -116,7 +116,7 @@ def send(address, host, request):
         text = response.read()
     app = json.loads(text) if text.startswith(b"{") else None
     if app:
-        names = ("host", "content-length", "transfer-encoding", "x-tier", "x-key")
+        names = ("host", "content-length", "transfer-encoding", "x-tier", "x-key", "authorization")
         app["headers"] = {name: app["headers"].get(name) for name in names}
     location = urlsplit(response.getheader("location", ""))._replace(scheme="", netloc="").geturl()
     return Seen(response.status, location, response.getheader("x-site"), app)
@@ -213,6 +213,17 @@ def test_prefix_routes_forward_the_target_as_it_was_sent(cluster, processes, por
     for target in ("/data%2Fkeys", "/DATA/keys", "/data;a/keys", "/database", "/a/../data"):
         assert get(target).status == 404, target
     assert [get(it).status for it in ("/a%2F..%2Fdata", "/a%zz", "/..%2Fa")] == [400] * 3
+
+
+def test_only_redirects_to_the_upstreams_own_host_are_corrected(cluster, processes, ports):
+    text = "server { server_name sub.test; location /sub/ { proxy_pass http://one/; } }"
+    import_file(cluster, "generated", processes.write("sub.conf", text))
+    wait_for_status(cluster, "gw", "http://sub.test/sub/", 200)
+    # As nginx 1.22 responds, apart from the scheme and the host.
+    for sent, expected in (("http://HOST/a?b", "/sub/a?b"), ("/a", "/a"), ("http://b/a", "/a")):
+        request = nginx_files.Request("GET", "/sub/", LOOPBACK, {"X-Location": sent}, None, True)
+        seen = send((cluster.addresses["gw"], cluster.http), "sub.test", request)
+        assert seen.location == expected, sent
 
 
 @pytest.fixture(scope="module")

@@ -23,6 +23,7 @@ CHECKS = [
     "if ($request_method !~ ^(GET|HEAD)$) {{ return 405; }}",
     'if ($http_user_agent ~* "bad|worse") {{ return 403; }}',
     'if ($http_x_key != "open") {{ return 403; }}',
+    'if ($http_x_forwarded_for = "") {{ return 403; }}',
     "if ($arg_q = 1) {{ return 403; }}",
 ]
 ONLY_IN_LOCATIONS = [

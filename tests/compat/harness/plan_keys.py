@@ -79,6 +79,7 @@ ACTIONS = [
     'rewrite.path = "/other"',
     'rewrite.host = "other.test"',
     'rewrite = { path_prefix = "/v2", query = "a=1", responses = true }',
+    'rewrite = { host = "a.test", redirects = true }',
     'headers.request = { set.x-tier = "gold", add.via = "1.1 mesh" }',
     'headers.request.set.authorization = "Basic wrong"',
     'headers.request.remove = ["authorization"]',
@@ -240,7 +241,7 @@ SITE = [
     "[site.S]\nbuffer_requests = true\nbuffer_responses = true",
     "[[site.S.route]]\nbuffer_requests = true\nbuffer_responses = true",
     '[[site.S.route]]\nallow_clients = ["10.0.0.0/8"]\ndeny_clients = ["10.0.0.1"]',
-    'site.S.basic_auth = { secret = "a", public_clients = ["10.0.0.0/8"] }',
+    'site.S.basic_auth = { secret = "a", public_clients = ["10.0.0.0/8"], pass_password = true }',
     '[site.S]\ntls.secret = "missing"\n[site.S.client_certificates]\noptional = true\n'
     f"ca = {empty_pem('CERTIFICATE')}\ncrl = {empty_pem('X509 CRL')}",
     (

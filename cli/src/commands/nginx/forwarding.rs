@@ -13,6 +13,8 @@ use super::scope::Scope;
 
 /// The service that stands for an nginx which keeps serving files and FastCGI.
 pub(super) const FILES: &str = "files";
+const KEEP_NGINX: &str = "make nginx listen only on loopback, and add `set_real_ip_from 127.0.0.1; \
+    absolute_redirect off;`, or else its `allow` and `deny` take every client for 127.0.0.1";
 const DAY_SECONDS: u64 = 86_400;
 /// The longest `timeout`, and the default `idle_timeout` of a WebSocket.
 const HOUR_SECONDS: u64 = 3_600;
@@ -68,6 +70,7 @@ impl Forwarder<'_> {
         let Some(pass) = scope.own(&["proxy_pass"]).pop() else {
             self.notes
                 .differs(location, &format!("nginx keeps serving this, as the service {FILES}"));
+            self.notes.step(KEEP_NGINX);
             self.services.insert(FILES.to_owned(), FILES.to_owned());
             return Ok(route.with("to", FILES.into()));
         };
@@ -86,6 +89,10 @@ impl Forwarder<'_> {
         route.keys["rewrite"]["host"] = own_host.to_lowercase().into();
         self.set_request_headers(&mut route, scope)?;
         self.set_response_headers(&mut route, scope);
+        let rewrite = &route.keys["rewrite"];
+        if !uri.is_empty() && rewrite["path"].is_string() && rewrite["redirects"] == true {
+            self.notes.differs(pass, "redirects get the client's host, but keep their path");
+        }
         Ok(route)
     }
 
@@ -151,12 +158,13 @@ impl Forwarder<'_> {
         asked.extend(scope.all(&["proxy_cookie_path"]));
         asked.retain(|directive| !matches!(directive.arg(0), "off" | "default"));
         // By default, nginx corrects only the URLs that have the application's own host.
-        let is_wanted = if has_prefix { !asked.is_empty() } else { has_host };
-        if is_wanted && rewrite["path"].is_null() && !scope.has("proxy_redirect", "off") {
+        if has_prefix && !asked.is_empty() {
             rewrite["responses"] = true.into();
+        } else if has_host && !scope.has("proxy_redirect", "off") {
+            rewrite["redirects"] = true.into();
         }
         for directive in asked {
-            self.notes.differs(directive, "rewrite.responses undoes only the route's own rewrite");
+            self.notes.differs(directive, "the gateway undoes only the route's own rewrite");
         }
     }
 

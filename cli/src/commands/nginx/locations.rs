@@ -22,7 +22,7 @@ pub(super) struct Location<'a> {
     pub(super) is_early: bool,
     /// The prefix of the location around it.
     parent: Option<String>,
-    scope: Scope<'a>,
+    pub(super) scope: Scope<'a>,
     pub(super) access: Access<'a>,
     pub(super) gaps: Vec<Gap>,
 }
@@ -148,14 +148,16 @@ impl<'a> Location<'a> {
     /// Returns the redirect with which nginx adds the final slash of a prefix. An `is_exempt`
     /// location needs one too, because `public_paths` also covers the path without that slash.
     pub(super) fn slash_redirect(&self, all: &[Self], is_exempt: bool) -> Option<Route> {
-        let prefix = self.paths.literal().filter(|_| self.scope.get("internal").is_none())?;
+        let prefix = self.paths.literal()?;
         let is_exempt = is_exempt && self.prefix().is_some();
         let stem = prefix.strip_suffix('/').filter(|stem| !stem.is_empty())?;
         let has_own = all.iter().any(|other| other.paths.literal() == Some(stem));
         let is_proxy = !named(&self.source.block, &["proxy_pass"]).is_empty();
         let route = Route::new(self.source, json!({ "path": stem }));
-        (is_proxy && !has_own || is_exempt)
-            .then(|| route.with("redirect", json!({ "path": prefix, "status": 301 })))
+        (is_proxy && !has_own || is_exempt).then(|| match self.scope.get("internal") {
+            Some(_) => route.responding(404),
+            None => route.with("redirect", json!({ "path": prefix, "status": 301 })),
+        })
     }
 
     /// Returns a route without an action, for the requests of this location among `all`.

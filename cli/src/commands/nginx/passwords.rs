@@ -82,7 +82,7 @@ pub(super) fn translate(all: &mut [Location<'_>], secret: &str, notes: &mut Note
     }
     let settings = json!({
         "secret": secret, "realm": realm, "paths": paths, "public_paths": public_paths,
-        "public_clients": public_clients,
+        "public_clients": public_clients, "pass_password": true,
     });
     Passwords { settings, file: Some(file), routes }
 }

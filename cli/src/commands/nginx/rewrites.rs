@@ -1,6 +1,6 @@
 //! Translates `return`, `rewrite` and `if`.
 
-use mesh_core::policy::Pattern;
+use mesh_core::policy::{FieldName, Pattern};
 use serde_json::{Value, json};
 
 use super::config::Directive;
@@ -142,6 +142,10 @@ fn narrow(base: &Route, words: &[&str]) -> Option<Route> {
         ("methods", json!(methods))
     } else {
         let name = variable.strip_prefix("$http_").or((variable == "$host").then_some("host"))?;
+        let name = name.to_lowercase().replace('_', "-");
+        // Routes see the headers after the gateway has replaced or removed these.
+        let is_changed = name.parse::<FieldName>().is_err() && name != "host";
+        (!is_changed && !["proxy", "x-request-id"].contains(&name.as_str())).then_some(())?;
         let test = match operator {
             "=" if variable == "$host" => {
                 json!({ "regex": format!(r"{}(:\d+)?", value.replace('.', r"\.")) })
@@ -155,7 +159,7 @@ fn narrow(base: &Route, words: &[&str]) -> Option<Route> {
             }
             _ => return None,
         };
-        ("header", json!({ name.to_lowercase().replace('_', "-"): test }))
+        ("header", json!({ name: test }))
     };
     let mut route = base.clone();
     match is_negated {

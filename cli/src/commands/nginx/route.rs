@@ -31,6 +31,12 @@ impl Route {
         self.keys["unless"].as_array_mut().into_iter().for_each(|all| all.push(matched.clone()));
     }
 
+    pub(super) fn tests_header(&self, name: &str) -> bool {
+        let mut all = self.keys["unless"].as_array().into_iter().flatten();
+        let is_tested = |matched: &Value| !matched["header"][name].is_null();
+        is_tested(&self.keys["match"]) || all.any(is_tested)
+    }
+
     pub(super) fn responding(&self, status: u16) -> Self {
         self.with("respond", json!({ "status": status }))
     }
@@ -53,7 +59,15 @@ impl Route {
     }
 
     pub(super) fn print(&self, site: &str) -> String {
-        format!("\n# {}\n{}", self.comment, table(&format!("[site.{site}.route]"), &self.keys))
+        let mut keys = self.keys.clone();
+        // Without anchors, `mesh policy lint` takes the pattern of a refusal for a search.
+        if let Some(pattern) = self.keys["match"]["path_regex"].as_str()
+            && self.keys["respond"]["status"].as_u64() >= Some(400)
+        {
+            let (flags, rest) = pattern.split_at(if pattern.starts_with("(?i)") { 4 } else { 0 });
+            keys["match"]["path_regex"] = format!("{flags}^(?:{rest})$").into();
+        }
+        format!("\n# {}\n{}", self.comment, table(&format!("[site.{site}.route]"), &keys))
     }
 }
 

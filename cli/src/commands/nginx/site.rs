@@ -81,7 +81,8 @@ impl Import<'_> {
         let mut gaps = review(self.http, &mut self.notes);
         gaps.extend(review(&server.block, &mut self.notes));
         gaps.extend(self.set_tls(&mut keys, &name, server, &scope).err());
-        self.set_clients(&mut keys, server, &scope);
+        gaps.extend(self.set_clients(&mut keys, server));
+        self.set_rate(&mut keys, server, &scope);
         keys["gateway"] = json!(self.gateway);
         keys["compress"] = scope.has("gzip", "on").then_some(true).into();
 
@@ -101,6 +102,11 @@ impl Import<'_> {
         let (mut routes, has_ended) = own_routes(&everything, &scope, &mut gaps, &mut forwarder);
         if !has_ended {
             routes.extend(location_routes(&mut all, passwords.routes, &mut forwarder));
+        }
+        for name in forwarder.client_headers.keys() {
+            let why = format!("an `if` tests {name}, which the gateway replaces first");
+            let is_tested = routes.iter().any(|route| route.tests_header(name));
+            gaps.extend(is_tested.then(|| Gap::new(server, &why)));
         }
         keys["client_headers"] = json!(forwarder.client_headers);
         routes.splice(0..0, everything.guard(gaps, &mut self.notes));
@@ -157,6 +163,10 @@ impl Import<'_> {
             &files.map(|name| scope.get(name).map_or("FILE", |file| file.arg(0))),
         );
         keys["tls"] = json!({ "secret": secret });
+        let versions = scope.get("ssl_protocols");
+        if let Some(versions) = versions.filter(|one| !one.args.contains(&"TLSv1.2".to_owned())) {
+            self.notes.differs(versions, "the gateway accepts TLS 1.2 and 1.3");
+        }
         let Some(verify) = scope.get("ssl_verify_client").filter(|verify| verify.arg(0) != "off")
         else {
             return Ok(());
@@ -173,8 +183,8 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Translates the address that nginx listens on, and its limit on requests.
-    fn set_clients(&mut self, keys: &mut Value, server: &Directive, scope: &Scope<'_>) {
+    /// Translates the address that nginx listens on. A private one may be all that hides the site.
+    fn set_clients(&mut self, keys: &mut Value, server: &Directive) -> Option<Gap> {
         let listens = named(&server.block, &["listen"]);
         let ip = |listen: &&Directive| {
             let text = listen.arg(0).replace("localhost", "127.0.0.1");
@@ -198,6 +208,17 @@ impl Import<'_> {
                 self.notes.differs(listen, how);
             }
         }
+        let is_private = |listen: &&Directive| match ip(listen) {
+            Some(IpAddr::V4(ip)) => ip.is_private() || ip.octets()[0] == 100,
+            Some(IpAddr::V6(ip)) => ip.is_unique_local(),
+            None => false,
+        };
+        let is_hidden = listens.iter().all(|listen| is_local(listen) || is_private(listen));
+        let why = "the gateway may have public addresses too: set allow_clients if that matters";
+        listens.iter().find(|listen| is_hidden && is_private(listen)).map(|one| Gap::new(one, why))
+    }
+
+    fn set_rate(&mut self, keys: &mut Value, server: &Directive, scope: &Scope<'_>) {
         let own = scope.get("limit_req");
         let inner = named(&server.block, &["location"]).into_iter();
         for limit in inner.flat_map(|location| named(&location.block, &["limit_req"])) {
@@ -265,8 +286,13 @@ fn location_routes(
     all: &mut [Location<'_>], mut after_exact: Vec<Route>, forwarder: &mut Forwarder<'_>,
 ) -> Vec<Route> {
     let gaps = Vec::from_iter(all.iter_mut().map(|one| std::mem::take(&mut one.gaps)));
-    after_exact.splice(0..0, all.iter().filter_map(|one| one.slash_redirect(all, false)));
-    after_exact.dedup_by(|one, other| one.keys == other.keys);
+    let redirects = all.iter().filter_map(|one| {
+        let mut route = one.slash_redirect(all, false)?;
+        forwarder.add_headers(&mut route, &one.scope);
+        Some(route)
+    });
+    after_exact.splice(0..0, redirects);
+    after_exact.dedup_by(|one, other| one.keys["match"] == other.keys["match"]);
     let mut routes = Vec::new();
     for (location, mut gaps) in all.iter().zip(gaps) {
         if !matches!(location.paths, Paths::Exact(_)) {

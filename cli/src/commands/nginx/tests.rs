@@ -52,6 +52,9 @@ fn whatever_might_refuse_a_request_closes_its_location() {
         "rewrite ^/a$ /b last;",
         "try_files $uri =404;",
         "allow example.com;",
+        "if ($http_x_forwarded_for = '') { return 403; }",
+        "if ($http_upgrade) { return 403; }",
+        "if ($http_x_ip) { return 403; } proxy_set_header X-IP $remote_addr;",
         "auth_basic $realm; auth_basic_user_file users;",
     ] {
         let (policy, notes) =
@@ -60,6 +63,7 @@ fn whatever_might_refuse_a_request_closes_its_location() {
         let guard = policy.find("status = 503").unwrap();
         assert!(policy.find("to = ").is_none_or(|route| guard < route), "{policy}");
     }
+    assert_eq!(import("listen 10.0.0.1:80; return 204;").1.refused.len(), 1);
     let (policy, _) =
         import("location ~ /a(?<!b) { deny all; } location / { proxy_pass http://app; }");
     assert!(policy.contains("{ path_prefix = \"/\" }\nrespond = { status = 503 }"), "{policy}");
@@ -72,7 +76,7 @@ fn common_directives_have_their_keys() {
             "location / { proxy_pass http://app; proxy_read_timeout 7d; }",
             "idle_timeout = \"86400s\"",
         ),
-        ("location / { proxy_pass http://[::1]:81; }", "host = \"[::1]:81\", responses = true"),
+        ("location / { proxy_pass http://[::1]:81; }", "host = \"[::1]:81\", redirects = true"),
         ("client_max_body_size 0; return 204;", "max_body_size = \"1024GiB\""),
         ("location / {\r\n    return 204;\r\n}\r\n", "status = 204"),
         ("client_max_body_size 100; return 204;", "max_body_size = \"100B\""),

@@ -28,14 +28,12 @@ impl BasicAuth {
         if is_under_any(&self.public_paths, path) {
             return false;
         }
-        let Ok(canonical) = path::canonical(path) else { return true };
-        let lowercase = canonical.to_ascii_lowercase();
-        let covers = |prefix: &String| {
-            strip_segment_prefix(&prefix.to_ascii_lowercase(), &lowercase).is_some()
+        let is_covered = |reading: &String| {
+            let lowercase = reading.to_ascii_lowercase();
+            let mut prefixes = self.paths.iter().map(|prefix| prefix.to_ascii_lowercase());
+            prefixes.any(|prefix| strip_segment_prefix(&prefix, &lowercase).is_some())
         };
-        self.paths.is_empty()
-            || path::has_dot_or_empty_segment(path)
-            || self.paths.iter().any(covers)
+        self.paths.is_empty() || path::readings(path).is_none_or(|all| all.iter().any(is_covered))
     }
 
     /// Returns whether these settings ask for the same passwords wherever `other` does.
@@ -61,8 +59,10 @@ mod tests {
             public_paths: vec!["/admin/ping".to_owned()],
         };
         let protected = "/admin /admin/ /ADMIN/x /%61dmin //admin /x/../admin /admin/../x /admin;a \
-                         /admin%2Fx /admin/ping/../x /admin/ping/%2e%2e/x /admin/pings *";
-        for (paths, expected) in [(protected, true), ("/ /admins /a%20b /admin/ping/1", false)] {
+                         /admin%2Fx /admin/ping/../x /admin/ping/%2e%2e/x /admin/pings * \
+                         /x%2F..%2Fadmin /x/..;/admin /admin%5Cx /%2Fadmin /admin%252Fx /;a/admin";
+        let public = "/ /admins /a%20b /admin/ping/1 /a%2Fb /x;y /a//b /a/https://b.test/admin";
+        for (paths, expected) in [(protected, true), (public, false)] {
             for path in paths.split_whitespace() {
                 assert_eq!(settings.protects(path), expected, "{path}");
             }

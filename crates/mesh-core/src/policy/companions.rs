@@ -62,6 +62,9 @@ pub struct RouteOptions {
     /// `rewrite.responses`: whether the rewrite is undone in redirects and cookies.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub rewrites_responses: bool,
+    /// `rewrite.redirects`: whether it is undone only in redirects to the rewritten host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rewrites_redirects: bool,
     /// The route of a site skips the requests that match any of these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unless: Vec<RouteMatch>,
@@ -100,6 +103,7 @@ impl KeyTable for RouteOptions {
         key!("rewrite.query", rewrite_query, RouteTemplates, route_action::query, quoted, optional),
         key!("redirect.query", redirect_query, RouteTemplates, route_action::query, quoted, optional),
         key!("rewrite.responses", rewrites_responses, RouteTemplates, flag, show),
+        key!("rewrite.redirects", rewrites_redirects, NginxDefaults, flag, show),
         key!("unless", unless, RouteTemplates, matches::unless, matches::print_unless),
         key!("buffer_requests", buffer_requests, Buffering, flag, show, optional),
         key!("buffer_responses", buffer_responses, Buffering, flag, show, optional),
@@ -234,6 +238,9 @@ pub struct SiteOptions {
     /// `basic_auth.public_clients`: the networks whose clients need no password.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) public_clients: Vec<Net>,
+    /// `basic_auth.pass_password`: whether the application also gets `Authorization`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pass_password: bool,
     /// Whether the gateway reads a request's whole body before it forwards the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub buffer_requests: bool,
@@ -257,6 +264,7 @@ impl KeyTable for SiteOptions {
         key!("basic_auth", basic_auth, BasicAuth, site::clients::basic_auth, site::clients::print_basic_auth, optional),
         key!("client_headers", client_headers, BasicAuth, site::clients::headers, site::clients::print_headers),
         key!("basic_auth.public_clients", public_clients, PublicClients, client_networks, strings),
+        key!("basic_auth.pass_password", pass_password, NginxDefaults, flag, show),
         key!("buffer_requests", buffer_requests, Buffering, flag, show),
         key!("buffer_responses", buffer_responses, Buffering, flag, show),
         key!("login.renew_for", renew_ms, SiteSettings, site::login::renewal, print_duration, optional),

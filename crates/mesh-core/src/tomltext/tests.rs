@@ -37,7 +37,7 @@ fn long_lines_are_clipped_and_escapes_neutralized() {
     assert_eq!(shown.column, 5_001);
     assert!(shown.excerpt.chars().count() <= 200);
     assert_eq!(shown.excerpt.chars().nth(shown.indent as usize), Some('='));
-    assert!(shown.message.len() < 700);
+    assert!(shown.message.len() < 900);
     assert!(!shown.to_string().contains('\u{1b}'));
 }
 

@@ -80,7 +80,8 @@ pub enum TlsError {
     },
     /// The certificate is not valid yet, usually because of clock skew.
     #[error(
-        "certificate of {id} is not valid until {not_before}, current time is {now}: check both clocks"
+        "certificate of {id} is not valid until {not_before}, current time is {now}: \
+         check both clocks"
     )]
     NotYetValid {
         /// The identity presented.

@@ -12,8 +12,8 @@ use super::sites::ServedSite;
 
 const AUTHORIZATION: &str = "authorization";
 
-/// Returns the user, unless `path` or `client` is public. A verified password is removed, also from
-/// public paths, to which browsers send it too.
+/// Returns the user, unless `path` or `client` is public. Without `pass_password`, a verified
+/// password is removed, also from public paths, to which browsers send it too.
 pub(super) async fn authenticate(
     site: &ServedSite, settings: &BasicAuth, client: IpAddr, path: &str, fields: &mut Fields,
 ) -> Result<Option<Arc<PasswordEntry>>, LocalReply> {
@@ -25,7 +25,9 @@ pub(super) async fn authenticate(
     };
     match verified {
         Ok(entry) => {
-            fields.remove(AUTHORIZATION);
+            if !site.pass_password {
+                fields.remove(AUTHORIZATION);
+            }
             Ok(is_protected.then_some(entry))
         }
         Err(PasswordError::Busy) => Err(LocalReply::Limited { client, retry_after_secs: 1 }),

@@ -367,13 +367,8 @@ impl TransparentShared {
                     let first = InterceptedHost { service, host, address, may_pass };
                     return first.serve(worker, stream, source.clone(), registration);
                 }
-                let host = Some(Box::new(host));
-                let target = Destination {
-                    host,
-                    address: Some(destination),
-                    is_plain_http,
-                    ..service.into()
-                };
+                let (host, address) = (Some(Box::new(host)), Some(destination));
+                let target = Destination { host, address, is_plain_http, ..service.into() };
                 return by_name::serve(worker, stream, source, target, registration);
             }
             HostMatch::Unknown if self.passthrough => {

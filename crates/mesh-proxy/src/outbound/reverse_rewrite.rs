@@ -37,10 +37,18 @@ impl<'a> ReverseRewrite<'a> {
         }
     }
 
-    pub(super) fn apply(&self, fields: &mut Fields) {
+    /// Unless `is_full`, changes only the redirects that name the application's own host.
+    pub(super) fn apply(&self, fields: &mut Fields, is_full: bool) {
+        let own_origin = format!("http://{}/", self.own_authority);
+        let is_own = |name, text: &str| match name {
+            "location" => text.starts_with(&own_origin),
+            "refresh" => text.split_once('=').is_some_and(|(_, url)| url.starts_with(&own_origin)),
+            _ => false,
+        };
         for name in ["location", "content-location", "refresh", "set-cookie"] {
             let values = Vec::from_iter(fields.get_all(name).map(|value| {
-                let mapped = str::from_utf8(value).ok().and_then(|text| match name {
+                let text = str::from_utf8(value).ok().filter(|text| is_full || is_own(name, text));
+                let mapped = text.and_then(|text| match name {
                     "set-cookie" => self.cookie(text),
                     "refresh" => self.refresh(text),
                     _ => self.url(text),
@@ -134,7 +142,7 @@ mod tests {
         let rewrite = Rewrite { path_prefix: Some(to.into()), host: Some("app.internal".into()) };
         let mut fields = Fields::from_iter([(name, value)]);
         let matched = PathMatch::Prefix(from.to_owned());
-        ReverseRewrite::new(&rewrite, &matched, "shop.test", false).apply(&mut fields);
+        ReverseRewrite::new(&rewrite, &matched, "shop.test", false).apply(&mut fields, true);
         String::from_utf8_lossy(fields.get(name).unwrap_or_default()).into_owned()
     }
 

@@ -147,8 +147,11 @@ impl MatchedRouteActions {
                 if self.routes.is_of_site() { response } else { self.apply_to_response(response) };
             return Ok(ActionOutcome::Respond(response));
         }
-        let authority = route.rewrites_responses.then(|| request.authority().to_owned());
-        if let Some(response) = authority.as_ref().and_then(|_| add_final_slash(route, request)) {
+        let is_undone = route.rewrites_responses || route.rewrites_redirects;
+        let authority = is_undone.then(|| request.authority().to_owned());
+        if route.rewrites_responses
+            && let Some(response) = add_final_slash(route, request)
+        {
             flags.add(RequestFlags::ANSWERED);
             return Ok(ActionOutcome::Respond(response));
         }
@@ -282,7 +285,7 @@ impl MatchedRouteActions {
             {
                 let knows_prefix = route.forwarded_prefix.is_some();
                 ReverseRewrite::new(rewrite, &route.path, authority, knows_prefix)
-                    .apply(&mut response.fields);
+                    .apply(&mut response.fields, route.rewrites_responses);
             }
             if let Err(error) = apply_header_changes(&mut response.fields, &route.headers.response)
             {

@@ -87,6 +87,7 @@ fn table() -> String {
         |---|---|\n\
         | Files | It can replace, delete and prune a file only if it may write every service in it. Its files without objects are not stored, and an admin's belong to admins. |\n\
         | Routes, mirrors and fallbacks | A destination that it may not write must list the routing service in `accept_routes_from`. |\n\
+        | Names outside the mesh | It cannot add `dns_names`, or set `jwt_subject`. |\n\
         | Imports | It cannot add or change `import`, or write `[peer]`. |\n\
         | Secrets, API keys and sites | It can list and change only those of its services. A site belongs to its gateway service. |\n\
         | Sites and authorization hooks | A destination that it may not write must list the gateway, or the asking service, in `accept_routes_from`. |\n\

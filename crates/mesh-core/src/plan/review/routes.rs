@@ -306,6 +306,7 @@ impl RoutePair<'_> {
                 rewrite_query,
                 redirect_query,
                 rewrites_responses,
+                rewrites_redirects,
                 buffer_requests,
                 buffer_responses,
                 allow_clients,
@@ -341,6 +342,8 @@ impl RoutePair<'_> {
         });
         let is_changed = *rewrites_responses != old.rewrites_responses;
         unknown("rewrite.responses", is_changed, "clients would get other redirects and cookies");
+        let is_changed = *rewrites_redirects != old.rewrites_redirects;
+        unknown("rewrite.redirects", is_changed, "clients would get other redirects");
         let is_changed = *forwarded_prefix != old.forwarded_prefix;
         unknown("forwarded_prefix", is_changed, "the application would build other links");
         let is_changed = *buffer_requests != old.buffer_requests;

@@ -125,6 +125,7 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
         basic_auth,
         client_headers,
         public_clients,
+        pass_password,
         buffer_requests,
         buffer_responses,
         #[cfg(test)]
@@ -134,6 +135,8 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
     let is_stricter = (basic_auth.as_ref())
         .is_some_and(|new| old.basic_auth.as_ref().is_none_or(|old| !old.covers(new)))
         || basic_auth.is_some() && !covers_all(public_clients, &old.public_clients);
+    let is_lost = basic_auth.is_some() && old.pass_password && !pass_password;
+    check.unknown("basic_auth.pass_password", is_lost, "the application may need the password");
     check.unknown("buffer_requests", *buffer_requests != old.buffer_requests, BUFFERING_RISK);
     check.unknown("buffer_responses", old.buffer_responses && !buffer_responses, SLOW_CLIENTS_RISK);
     check.unknown("basic_auth", is_stricter, "clients without a password would get 401");

@@ -248,6 +248,10 @@ fn rewrite(
     }
     let path_prefix = table.get("path_prefix").and_then(|v| path(reader, "path_prefix", v));
     let host = table.get("host").and_then(|value| host(reader, value));
+    if let (Some(value), None) = (table.get("redirects"), table.get("host")) {
+        let message = "rewrite.redirects needs rewrite.host: without it, use rewrite.responses";
+        reader.error(value.span(), message.to_owned());
+    }
     if table.entries.is_empty() {
         reader
             .missing(table.span, "rewrite is empty, expected path, path_prefix or host".to_owned());
