@@ -6,6 +6,7 @@
 mod access;
 mod config;
 mod forwarding;
+mod hosts;
 mod locations;
 mod notes;
 mod passwords;

@@ -63,7 +63,11 @@ impl Forwarder<'_> {
                 route.keys[key] = value.clone();
             }
         }
-        let timeout = scope.get("proxy_read_timeout").and_then(|timeout| seconds(timeout.arg(0)));
+        let asked = scope.get("proxy_read_timeout");
+        let timeout = asked.and_then(|asked| seconds(asked.arg(0)));
+        if let Some(asked) = asked.filter(|_| timeout.is_none_or(|seconds| seconds > HOUR_SECONDS)) {
+            self.notes.differs(asked, "check timeout, at most 1 h, and idle_timeout, at most 24 h");
+        }
         let timeout = timeout.unwrap_or(60).min(DAY_SECONDS);
         route.keys["timeout"] = format!("{}s", timeout.min(HOUR_SECONDS)).into();
         route.keys["idle_timeout"] = (timeout > HOUR_SECONDS).then(|| format!("{timeout}s")).into();
@@ -92,6 +96,9 @@ impl Forwarder<'_> {
         let rewrite = &route.keys["rewrite"];
         if !uri.is_empty() && rewrite["path"].is_string() && rewrite["redirects"] == true {
             self.notes.differs(pass, "redirects get the client's host, but keep their path");
+        }
+        if rewrite["path"].is_string() || rewrite["path_prefix"].is_string() {
+            self.notes.differs(pass, "paths with %2F or ; get 400, unless you set path_allows");
         }
         Ok(route)
     }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_core::name::ServiceName;
-use mesh_core::path::host_and_port;
 use serde_json::{Value, json};
 
 use super::config::Directive;
 use super::forwarding::{FILES, Forwarder, body_keys, unique_name};
+use super::hosts::{self, Hosts, has_tls};
 use super::locations::{self, Location};
 use super::notes::{Gap, Notes};
 use super::patterns::Paths;
@@ -20,26 +20,25 @@ use super::{passwords, rewrites};
 struct Import<'a> {
     gateway: &'a ServiceName,
     http: &'a [Directive],
-    hosts: BTreeSet<String>,
     sites: BTreeSet<String>,
     services: BTreeMap<String, String>,
-    has_default: bool,
     notes: Notes,
 }
 
 /// Returns the policy for the server blocks in `config`, if there are any.
 pub(super) fn translate(config: &[Directive], gateway: &ServiceName) -> (Option<String>, Notes) {
     let http = named(config, &["http"]).pop().map_or(config, |http| &http.block);
-    let (hosts, sites, services, mut notes) = <(_, _, _, Notes)>::default();
+    let (sites, services, mut notes) = <(_, _, Notes)>::default();
     for other in named(config, &["stream", "mail"]) {
         notes.differs(other, "it is left out: see TCP sites");
     }
-    let mut import = Import { gateway, http, hosts, sites, services, has_default: false, notes };
+    let mut import = Import { gateway, http, sites, services, notes };
     let mut servers = named(http, &["server"]);
     // A name belongs to one site, and one with TLS also redirects from HTTP.
     servers.sort_by_key(|server| !has_tls(server));
+    let assigned = hosts::assign(&servers, &mut import.notes).into_iter().zip(servers);
     let mut policy =
-        String::from_iter(servers.into_iter().filter_map(|server| import.site(server)));
+        String::from_iter(assigned.filter_map(|(hosts, server)| import.site(server, hosts)));
     for (address, service) in &import.services {
         let keys = json!({ "protocol": "http", "trusted_proxies": [gateway] });
         policy.extend([&table(&format!("service.{service}"), &keys), "\n"]);
@@ -65,19 +64,14 @@ pub(super) fn translate(config: &[Directive], gateway: &ServiceName) -> (Option<
     ((!policy.is_empty()).then(|| policy.trim_end().to_owned()), import.notes)
 }
 
-fn has_tls(server: &Directive) -> bool {
-    let is_secure = |one: &Directive| match one.name.as_str() {
-        "listen" => one.args.iter().any(|arg| arg == "ssl" || arg == "quic"),
-        name => name == "ssl" && one.arg(0) == "on",
-    };
-    server.block.iter().any(is_secure)
-}
-
 impl Import<'_> {
-    fn site(&mut self, server: &Directive) -> Option<String> {
+    fn site(&mut self, server: &Directive, hosts: Hosts) -> Option<String> {
         let scope = Scope::default().inside(self.http).inside(&server.block);
         let mut keys = body_keys(&scope);
-        let name = self.set_hosts(&mut keys, server)?;
+        let name = unique_name(hosts.names.first()?, |name| self.sites.contains(name));
+        self.sites.insert(name.clone());
+        keys["hosts"] = hosts.names.into();
+        keys["default"] = hosts.is_default.then_some(true).into();
         let mut gaps = review(self.http, &mut self.notes);
         gaps.extend(review(&server.block, &mut self.notes));
         gaps.extend(self.set_tls(&mut keys, &name, server, &scope).err());
@@ -108,45 +102,14 @@ impl Import<'_> {
             let is_tested = routes.iter().any(|route| route.tests_header(name));
             gaps.extend(is_tested.then(|| Gap::new(server, &why)));
         }
+        if routes.iter().any(|route| route.keys["to"].is_string()) {
+            gaps.extend(hosts.gaps);
+        }
         keys["client_headers"] = json!(forwarder.client_headers);
         routes.splice(0..0, everything.guard(gaps, &mut self.notes));
         routes.extend(routes.is_empty().then(|| everything.responding(404)));
         let routes = String::from_iter(routes.iter().map(|route| route.print(&name)));
         Some(format!("{}{routes}\n", table(&format!("site.{name}"), &keys)))
-    }
-
-    /// Returns the site's name, or `None` if other sites have all of its hosts.
-    fn set_hosts(&mut self, keys: &mut Value, server: &Directive) -> Option<String> {
-        let (mut hosts, names) = (Vec::new(), named(&server.block, &["server_name"]));
-        let mut listens = named(&server.block, &["listen"]).into_iter().flat_map(|one| &one.args);
-        let mut is_default = names.is_empty() || listens.any(|arg| arg.starts_with("default"));
-        for (directive, text) in
-            names.iter().flat_map(|one| one.args.iter().map(move |arg| (one, arg)))
-        {
-            let (text, bare) =
-                (text.to_lowercase(), text.trim_start_matches("*.").trim_start_matches('.'));
-            match host_and_port(bare) {
-                _ if matches!(text.as_str(), "_" | "") => is_default = true,
-                Ok((bare, None)) if text.starts_with('.') => {
-                    hosts.extend([bare.to_string(), format!("*.{bare}")])
-                }
-                Ok((_, None)) => hosts.push(text),
-                _ => self.notes.differs(directive, &format!("{text} is left out: list the names")),
-            }
-        }
-        let count = hosts.len();
-        hosts.retain(|host| self.hosts.insert(host.clone()));
-        is_default &= !self.has_default && (count == 0 || !hosts.is_empty());
-        if hosts.len() < count || hosts.is_empty() && !is_default {
-            let how = "a name belongs to one site, which redirects HTTP to HTTPS if it has tls";
-            self.notes.differs(server, how);
-        }
-        self.has_default |= is_default;
-        hosts.extend((is_default && hosts.is_empty()).then(|| "default.invalid".to_owned()));
-        let name = unique_name(hosts.first()?, |name| self.sites.contains(name));
-        self.sites.insert(name.clone());
-        (keys["hosts"], keys["default"]) = (hosts.into(), is_default.then_some(true).into());
-        Some(name)
     }
 
     fn set_tls(

@@ -70,6 +70,31 @@ fn whatever_might_refuse_a_request_closes_its_location() {
 }
 
 #[test]
+fn no_site_serves_the_names_that_another_server_refuses() {
+    let open = "location / { proxy_pass http://app; }";
+    let default = format!("listen 80 default_server; {open}");
+    let own = format!("listen 8080; server_name a.test; {open}");
+    let secure = format!("listen 443 ssl; server_name a.test; {open}");
+    for (first, second, is_closed) in [
+        (&*default, "server_name *.a.test; deny all;", true),
+        (&default, "server_name .a.test; location /a { return 403; }", true),
+        (&default, "server_name ~^a; auth_request /a;", true),
+        (&default, "server_name a.*; listen 127.0.0.1:80;", true),
+        (&default, "listen 81 default_server; deny all;", true),
+        (&own, "server_name a.test; deny all;", true),
+        (&default, "server_name *.a.test; listen [::]:80; return 204;", false),
+        (&default, "server_name a.test; deny all;", false),
+        ("listen 80 default_server; return 444;", "server_name *.a.test; deny all;", false),
+        (&secure, "server_name a.test; return 404;", false),
+    ] {
+        let config = read(&format!("server {{ {first} }} server {{ {second} }}")).unwrap();
+        let policy = site::translate(&config, &"edge".parse().unwrap()).0.unwrap();
+        let first_route = policy.split(".route]]").nth(1).unwrap();
+        assert_eq!(first_route.contains("status = 503"), is_closed, "{second}\n{policy}");
+    }
+}
+
+#[test]
 fn common_directives_have_their_keys() {
     for (server, expected) in [
         (
