@@ -5,23 +5,29 @@
 //! the container's first instruction. The agent `follow`s the helper's list, and serves the listeners.
 //!
 //! - A label only claims a service. A file that only root can write grants it.
-//! - The agent can only read the list, and get sockets in the containers on it.
+//! - The agent can only read the list, get sockets in the containers on it, and name addresses
+//!   that those redirect to it.
 //! - A container that claims nothing starts without the helper.
 
 mod claim;
 pub mod cni;
+mod direct;
+mod discovery;
 mod engine;
 mod follow;
 mod grant;
 mod helper;
 mod hook;
-mod pods;
+mod kubernetes;
+mod neighbors;
+mod proc_net;
 mod protocol;
 mod rules;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+pub use discovery::discover;
 pub(crate) use follow::{AgentServers, ContainerFollower, Containers, FollowerDeps};
 pub use grant::{Grant, grant_path};
 pub use protocol::{ListedContainer, list, release};

@@ -7,5 +7,5 @@ services:
     labels: { mesh.service: api, mesh.port: "8080", mesh.check: /health }
   client:
     image: busybox
-    command: [sh, -c, "while sleep 1; do wget -qO- http://api.mesh/health; done"]
+    command: [sh, -c, "while sleep 1; do wget -qO- http://api:8080/health; done"]
     labels: { mesh.service: client }

@@ -4,7 +4,7 @@
 //! becomes a TOML value, so it cannot add other keys.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mesh_core::hostfile::{self, CheckKind, InstanceDefinition};
 use mesh_core::intercept::Plaintext;
@@ -14,7 +14,7 @@ use toml::{Table, Value};
 use super::protocol::Container;
 
 const KEYS: &str = "service, port, ports, direct_ports, upstreams, check, weight, tags, meta.KEY, \
-                    metrics, plaintext and export_key";
+                    metrics, plaintext, transparent and export_key";
 /// How much of a container's name and ID go into the name of its instance.
 const NAME_CHARS: usize = 56;
 const ID_CHARS: usize = 6;
@@ -28,6 +28,8 @@ pub(super) struct Claim {
     pub(super) addresses: BTreeMap<SocketAddr, ServiceName>,
     /// Whether neighbors may connect to any port.
     pub(super) is_open: bool,
+    /// Whether attached neighbors use the mesh also at its open ports.
+    is_transparent: bool,
 }
 
 impl Claim {
@@ -57,20 +59,23 @@ impl Claim {
             }
         };
         file.plaintext = (!is_open).then_some(Plaintext::Strict);
-        options.export_key = match container.labels.get("export_key").map(String::as_str) {
-            None | Some("false") => false,
-            Some("true") => true,
-            Some(other) => {
-                return Err(format!("mesh.export_key is {other:?}, expected true or false"));
-            }
+        let flag = |key: &str| match container.labels.get(key).map(String::as_str) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(format!("mesh.{key} is {other:?}, expected true or false")),
         };
+        options.export_key = flag("export_key")?;
+        let is_transparent = flag("transparent")?;
+        if is_transparent && is_on_host {
+            return Err("mesh.transparent needs a network of the container's own".to_owned());
+        }
         options.container = Some(Default::default());
         let mut addresses = BTreeMap::new();
         for upstream in file.upstreams.iter_mut().filter(|_| !is_on_host) {
             let all = [upstream.listen.take(), upstream.at.take()].into_iter().flatten();
             addresses.extend(all.map(|address| (address, upstream.service.clone())));
         }
-        let claim = Self { instance, addresses, is_open };
+        let claim = Self { instance, addresses, is_open, is_transparent };
         match claim.addresses.keys().find(|at| at.ip().is_loopback() && claim.listens_on(at.port()))
         {
             Some(address) => {
@@ -78,6 +83,25 @@ impl Claim {
             }
             None => Ok(claim),
         }
+    }
+
+    /// Returns whether an attached neighbor that dials `port` goes through the mesh. At an open port
+    /// such a call works without a rule, so that is the container's choice.
+    pub(super) fn carries(&self, port: u16) -> bool {
+        let InstanceDefinition { file, options } = &self.instance;
+        let is_closed = !self.is_open && !options.direct_ports.contains(&port);
+        !file.is_client_only()
+            && (file.port == port || options.attributes.has_port(port))
+            && (is_closed || self.is_transparent)
+    }
+
+    /// Returns each port that it `carries`, at each of `addresses`.
+    pub(super) fn carried(&self, addresses: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
+        let InstanceDefinition { file, options } = &self.instance;
+        let further =
+            options.attributes.further_ports().chain(options.attributes.ranges().flatten());
+        let ports = [file.port].into_iter().chain(further).filter(|port| self.carries(*port));
+        ports.flat_map(move |port| addresses.iter().map(move |ip| SocketAddr::new(*ip, port)))
     }
 
     /// Returns whether the application has declared `port` for anything.
@@ -93,12 +117,18 @@ impl Claim {
 
 /// Returns a name that lasts while `container` is restarted, and differs from that of its replacement.
 pub(super) fn instance_id(container: &Container) -> Result<InstanceId, String> {
-    let plain = |text: &str, count| -> String {
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-        text.chars().take(count).map(plain).collect()
-    };
-    let name = format!("{}-{}", plain(&container.name, NAME_CHARS), plain(&container.id, ID_CHARS));
+    let name = format!("{}-{}", instance_stem(container), plain(&container.id, ID_CHARS));
     name.trim_matches('-').parse().map_err(|error| format!("its name is unusable: {error}"))
+}
+
+/// Returns the part of the instance's name that other hosts can derive too.
+pub(super) fn instance_stem(container: &Container) -> String {
+    plain(&container.name, NAME_CHARS)
+}
+
+fn plain(text: &str, count: usize) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    text.chars().take(count).map(plain).collect()
 }
 
 fn parse(container: &Container) -> Result<InstanceDefinition, String> {
@@ -106,7 +136,7 @@ fn parse(container: &Container) -> Result<InstanceDefinition, String> {
     for (key, text) in &container.labels {
         if let Some(name) = key.strip_prefix("meta.") {
             meta.insert(name.to_owned(), text.as_str().into());
-        } else if !matches!(key.as_str(), "plaintext" | "export_key") {
+        } else if !matches!(key.as_str(), "plaintext" | "export_key" | "transparent") {
             keys.insert(key.clone(), value(key, text.trim())?);
         }
     }
@@ -195,18 +225,9 @@ pub(super) mod tests {
 
     pub(in crate::containers) fn container(labels: &[(&str, &str)]) -> Container {
         let labels = [("service", "web")].iter().chain(labels);
-        Container {
-            platform: ContainerPlatform::Docker,
-            id: "0123456789ab".to_owned(),
-            name: "Shop_web.1".to_owned(),
-            namespace: None,
-            labels: labels.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-            network: "/proc/1/ns/net".into(),
-            stop_signal: None,
-            pod: None,
-            addresses: Vec::new(),
-            published: Vec::new(),
-        }
+        let labels = labels.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let (id, name) = ("0123456789ab".to_owned(), "Shop_web.1".to_owned());
+        Container::new(ContainerPlatform::Docker, id, name, labels)
     }
 
     #[test]
@@ -220,7 +241,8 @@ pub(super) mod tests {
             ("meta.version", "2"),
             ("tags", "a, b"),
         ];
-        let Claim { instance, addresses, is_open } = Claim::of(&container(&labels), false).unwrap();
+        let Claim { instance, addresses, is_open, .. } =
+            Claim::of(&container(&labels), false).unwrap();
         let want = r#"[instance.shop-web-1-012345]
 service = "web"
 port = 8080

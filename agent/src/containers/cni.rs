@@ -12,52 +12,102 @@ use mesh_net::telemetry::Chain;
 use serde_json::{Value, json};
 
 use super::grant::PLUGIN;
-use super::protocol::{self, Container, Labels, RECORDS_DIR, Request, mesh_labels};
+use super::protocol::{self, Container, Labels, RECORDS_DIR, Request, is_valid_id, mesh_labels};
 
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
-/// The first error code that the specification leaves to plugins.
-const ERROR_CODE: u32 = 100;
+
+/// A failure, with its code in the specification.
+struct PluginError(u32, String);
+
+const INCOMPATIBLE_VERSION: u32 = 1;
+const INVALID_VARIABLE: u32 = 4;
+const UNDECODABLE: u32 = 6;
+/// The first code that the specification leaves to plugins.
+const REFUSED: u32 = 100;
 
 /// Runs the command in `CNI_COMMAND`, with the configuration on standard input.
 pub(super) async fn run() -> ExitCode {
-    let variable = |name: &str| std::env::var(name).unwrap_or_default();
-    let input = std::io::stdin().take(CONFIG_BYTES_MAX);
-    let config: Value = serde_json::from_reader(input).unwrap_or_default();
-    let (id, version) = (variable("CNI_CONTAINERID"), &config["cniVersion"]);
-    let result = match variable("CNI_COMMAND").as_str() {
-        "VERSION" => Ok(Some(json!({ "cniVersion": version, "supportedVersions": VERSIONS }))),
-        "ADD" => {
-            let container =
-                describe(&config, &variable("CNI_ARGS"), id, variable("CNI_NETNS").into());
-            add(container).await.map(|()| Some(config["prevResult"].clone()))
+    let config: serde_json::Result<Value> =
+        serde_json::from_reader(std::io::stdin().take(CONFIG_BYTES_MAX));
+    let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str());
+    let version = version.unwrap_or(VERSIONS[VERSIONS.len() - 1]);
+    let result = match (variable("CNI_COMMAND").as_str(), &config) {
+        ("VERSION", _) => Ok(Some(json!({ "cniVersion": version, "supportedVersions": VERSIONS }))),
+        (_, Err(error)) => {
+            Err(PluginError(UNDECODABLE, format!("the configuration is not JSON: {error}")))
         }
-        "DEL" if Path::new(RECORDS_DIR).join(&id).is_file() => {
-            // The helper also notices by itself that the namespace has gone.
-            let _missed = protocol::call::<()>(&Request::End { id }).await;
-            Ok(None)
+        _ if !VERSIONS.contains(&version) => {
+            Err(PluginError(INCOMPATIBLE_VERSION, unsupported(version)))
         }
-        _ => Ok(None),
+        (command, Ok(config)) => execute(command, config).await,
     };
     match result {
         Ok(output) => {
             output.iter().for_each(|output| println!("{output}"));
             ExitCode::SUCCESS
         }
-        Err(message) => {
-            println!("{}", json!({ "cniVersion": version, "code": ERROR_CODE, "msg": message }));
+        Err(PluginError(code, message)) => {
+            println!("{}", json!({ "cniVersion": version, "code": code, "msg": message }));
             ExitCode::FAILURE
         }
     }
 }
 
-async fn add(container: Result<Option<Container>, String>) -> Result<(), String> {
-    let Some(container) = container? else { return Ok(()) };
-    let name = container.to_string();
-    let attached =
-        protocol::call(&Request::Attach { container: Box::new(container), image: None }).await;
-    attached.map_err(|error| format!("{name} cannot join the mesh: {error}"))
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_default()
+}
+
+fn unsupported(version: &str) -> String {
+    format!("cniVersion is {version:?}, expected one of {}", VERSIONS.join(", "))
+}
+
+async fn execute(command: &str, config: &Value) -> Result<Option<Value>, PluginError> {
+    let (id, network) = (variable("CNI_CONTAINERID"), variable("CNI_NETNS"));
+    let invalid =
+        |name: &str| PluginError(INVALID_VARIABLE, format!("{name} is missing or invalid"));
+    match command {
+        // The helper notices by itself that a namespace has gone, and other pods do not need it.
+        "GC" | "STATUS" => return Ok(None),
+        "ADD" | "CHECK" | "DEL" if !is_valid_id(&id) => return Err(invalid("CNI_CONTAINERID")),
+        "ADD" | "CHECK" if network.is_empty() => return Err(invalid("CNI_NETNS")),
+        "ADD" | "CHECK" => {}
+        "DEL" => {
+            if Path::new(RECORDS_DIR).join(&id).is_file() {
+                let _noticed_anyway = protocol::call::<()>(&Request::End { id }).await;
+            }
+            return Ok(None);
+        }
+        _ => return Err(invalid("CNI_COMMAND")),
+    }
+    let described = describe(config, &variable("CNI_ARGS"), id.clone(), network.into());
+    if let Some(container) = described.map_err(|error| PluginError(REFUSED, error))? {
+        let name = container.to_string();
+        let (request, failure) = match command {
+            "ADD" => {
+                (Request::Attach { container: Box::new(container), image: None }, "cannot join")
+            }
+            _ => (Request::Check { id }, "is not in"),
+        };
+        let refused = |error| PluginError(REFUSED, format!("{name} {failure} the mesh: {error}"));
+        protocol::call::<()>(&request).await.map_err(refused)?;
+    }
+    Ok((command == "ADD").then(|| config["prevResult"].clone()))
+}
+
+/// Returns the annotated pod whose `ADD` a runtime has `cached`, in the format of libcni. Pure.
+pub(super) fn describe_cached(cached: &Value) -> Option<Container> {
+    let (result, name) = (&cached["result"], cached["ifName"].as_str().filter(|it| *it == "eth0")?);
+    let interfaces = || result["interfaces"].as_array().into_iter().flatten();
+    let sandbox =
+        || interfaces().filter(|it| it["name"] == name).find_map(|it| it["sandbox"].as_str());
+    let network = cached["netns"].as_str().or_else(sandbox)?;
+    let pair = |pair: &Value| Some(format!("{}={}", pair[0].as_str()?, pair[1].as_str()?));
+    let arguments = Vec::from_iter(cached["cniArgs"].as_array()?.iter().filter_map(pair));
+    let config = json!({ "runtimeConfig": cached["capabilityArgs"], "prevResult": result });
+    let id = cached["containerId"].as_str()?.to_owned();
+    describe(&config, &arguments.join(";"), id, network.into()).ok()?
 }
 
 /// Returns the pod or allocation that the runtime describes, if it claims anything. Pure.
@@ -172,6 +222,10 @@ pub fn chain(dir: &Path, is_wanted: bool) -> Result<bool, String> {
             }
             continue;
         };
+        let version = before["cniVersion"].as_str().filter(|it| !VERSIONS.contains(it));
+        if let Some(version) = version.filter(|_| belongs) {
+            return Err(format!("in {}, {}", path.display(), unsupported(version)));
+        }
         let own = entry(ContainerPlatform::Kubernetes);
         // Another program may insist on being last.
         if belongs && plugins.contains(&own) {

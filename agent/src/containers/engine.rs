@@ -1,12 +1,14 @@
 //! The client of Docker's API, which Podman also serves.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use mesh_core::catalog::ContainerPlatform;
-use mesh_net::registry_client::{RegistryClient, RegistryResponse};
+use mesh_net::registry_client::{RegistryClient, RegistryError, RegistryResponse};
 use mesh_net::telemetry::Chain;
+use reqwest::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -19,6 +21,30 @@ pub(super) const SIGKILL: u32 = 9;
 
 pub(super) struct Engine(RegistryClient);
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EngineError {
+    #[error("cannot create a client")]
+    Client,
+    #[error("the engine did not respond within {REQUEST_TIMEOUT:?}")]
+    Timeout,
+    #[error("the engine has ended its stream of events")]
+    Ended,
+    /// The container or image does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{}", Chain(.0))]
+    Request(RegistryError),
+}
+
+impl From<RegistryError> for EngineError {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Status(StatusCode::NOT_FOUND, message) => Self::NotFound(message),
+            other => Self::Request(other),
+        }
+    }
+}
+
 /// The result of inspecting a container. Docker stores it in the same form.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -29,6 +55,7 @@ pub(super) struct Inspected {
     pub(super) image: String,
     config: Settings,
     pub(super) state: State,
+    host_config: HostConfig,
     network_settings: NetworkSettings,
     pub(super) has_been_started_before: bool,
 }
@@ -58,6 +85,13 @@ struct HealthState {
 #[serde(default, rename_all = "PascalCase")]
 struct NetworkSettings {
     ports: Option<BTreeMap<String, Option<Vec<serde::de::IgnoredAny>>>>,
+    networks: Option<BTreeMap<String, serde_json::Value>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    network_mode: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -80,20 +114,34 @@ impl Inspected {
     /// Describes the container, whose first process is `pid`.
     pub(super) fn container(&self, platform: ContainerPlatform, pid: u32) -> Container {
         let signal = &self.config.stop_signal;
+        let name = self.name.trim_start_matches('/').to_owned();
         Container {
-            platform,
-            id: self.id.clone(),
-            name: self.name.trim_start_matches('/').to_owned(),
-            namespace: None,
-            labels: self.config.mesh_labels(),
             network: format!("/proc/{pid}/ns/net").into(),
             stop_signal: Some(stop_signal(
                 &signal.as_str().map_or(signal.to_string(), str::to_owned),
             )),
-            pod: None,
-            addresses: Vec::new(),
             published: self.published(),
+            ..Container::new(platform, self.id.clone(), name, self.config.mesh_labels())
         }
+    }
+
+    /// Returns all of its labels.
+    pub(super) fn labels(&self) -> BTreeMap<String, String> {
+        self.config.labels.clone().unwrap_or_default()
+    }
+
+    /// Returns its addresses, unless they are those of another container.
+    pub(super) fn interfaces(&self) -> Option<Vec<IpAddr>> {
+        let is_own = !self.host_config.network_mode.starts_with("container:");
+        let networks = self.network_settings.networks.as_ref().filter(|_| is_own)?.values();
+        let texts = networks.flat_map(|it| [&it["IPAddress"], &it["GlobalIPv6Address"]]);
+        Some(texts.filter_map(|text| text.as_str()?.parse().ok()).collect())
+    }
+
+    /// Returns whether it is `unready` only because its first health check has not run.
+    pub(super) fn is_starting(&self) -> bool {
+        let status = self.state.health.as_ref().map(|health| health.status.as_str());
+        !self.state.paused && self.unready().is_some() && status == Some("starting")
     }
 
     /// Returns why it can take no requests. `mesh.check` replaces the engine's health check.
@@ -143,14 +191,12 @@ pub(super) fn signal_number(text: &str) -> Option<u32> {
 }
 
 impl Engine {
-    pub(super) fn new(socket: &Path) -> Result<Self, String> {
-        RegistryClient::on_socket(socket)
-            .map(Self)
-            .ok_or_else(|| "cannot create a client".to_owned())
+    pub(super) fn new(socket: &Path) -> Result<Self, EngineError> {
+        RegistryClient::on_socket(socket).map(Self).ok_or(EngineError::Client)
     }
 
-    /// Returns the IDs of the running containers that have a label of the mesh.
-    pub(super) async fn labeled(&self) -> Result<Vec<String>, String> {
+    /// Returns the IDs of the running containers, each with whether it has a label of the mesh.
+    pub(super) async fn running(&self) -> Result<Vec<(String, bool)>, EngineError> {
         #[derive(Deserialize)]
         struct Summary {
             #[serde(rename = "Id")]
@@ -159,20 +205,20 @@ impl Engine {
             settings: Settings,
         }
         let all: Vec<Summary> = self.get(&["containers", "json"]).await?;
-        Ok(all
-            .into_iter()
-            .filter(|one| !one.settings.mesh_labels().is_empty())
-            .map(|one| one.id)
-            .collect())
+        Ok(all.into_iter().map(|one| (one.id, !one.settings.mesh_labels().is_empty())).collect())
     }
 
-    pub(super) async fn inspect(&self, id: &str) -> Result<Inspected, String> {
-        self.get(&["containers", id, "json"]).await
+    /// Returns `None` unless the container runs.
+    pub(super) async fn inspect(&self, id: &str) -> Result<Option<Inspected>, EngineError> {
+        match self.get::<Inspected>(&["containers", id, "json"]).await {
+            Err(EngineError::NotFound(_)) => Ok(None),
+            found => Ok(Some(found?).filter(|found| found.state.pid != 0)),
+        }
     }
 
     /// Returns why containers of `image` are refused. An engine copies an image's labels to its
     /// containers, so the image's author could otherwise choose an identity.
-    pub(super) async fn image_fault(&self, image: &str) -> Result<Option<String>, String> {
+    pub(super) async fn image_fault(&self, image: &str) -> Result<Option<String>, EngineError> {
         let path = Vec::from_iter(["images"].into_iter().chain(image.split('/')).chain(["json"]));
         let Inspected { config, .. } = self.get(&path).await?;
         Ok(config.mesh_labels().into_keys().next().map(|key| {
@@ -183,27 +229,37 @@ impl Engine {
     /// Returns a stream of [`Event`]s, with further `parameters`.
     pub(super) async fn events(
         &self, parameters: &[(&str, &str)],
-    ) -> Result<RegistryResponse, String> {
+    ) -> Result<RegistryResponse, EngineError> {
         limited(self.0.get(&["events"], parameters)).await
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, String> {
+    async fn get<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, EngineError> {
         limited(async { self.0.get(path, &[]).await?.json().await }).await
     }
 }
 
-async fn limited<T, E: std::error::Error + 'static>(
-    request: impl Future<Output = Result<T, E>>,
-) -> Result<T, String> {
-    let result = timeout(REQUEST_TIMEOUT, request).await;
-    let result =
-        result.map_err(|_| format!("the engine did not respond within {REQUEST_TIMEOUT:?}"))?;
-    result.map_err(|error| Chain(&error).to_string())
+async fn limited<T>(
+    request: impl Future<Output = Result<T, RegistryError>>,
+) -> Result<T, EngineError> {
+    Ok(timeout(REQUEST_TIMEOUT, request).await.map_err(|_| EngineError::Timeout)??)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn container_of_compose_run_only_calls() {
+        for (is_one_off, want) in [("True", vec!["service"]), ("False", vec!["port", "service"])] {
+            let labels = [
+                ("mesh.service", "a"),
+                ("mesh.port", "80"),
+                ("com.docker.compose.oneoff", is_one_off),
+            ];
+            let labels = mesh_labels(labels.map(|(key, text)| (key.to_owned(), text.to_owned())));
+            assert_eq!(Vec::from_iter(labels.keys()), want);
+        }
+    }
 
     #[test]
     fn signals_have_several_spellings() {

@@ -2,7 +2,10 @@
 //!
 //! While the helper cannot be reached, the last list stays.
 
+mod cluster;
 mod instances;
+mod redirects;
+mod starting;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,18 +22,26 @@ use mesh_core::name::ServiceName;
 use mesh_core::remedy;
 use mesh_proxy::container_sockets;
 use mesh_proxy::listener::container::{ContainerCaller, ContainerListeners, LocalAddress};
+use mesh_proxy::state::config_store::ConfigStore;
+use starting::Starting;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::DropGuard;
 
 use super::claim::Claim;
+use super::direct::DirectClients;
 use super::grant::grant_path;
-use super::pods::{self, Pods};
-use super::protocol::{Attachment, ListedContainer, Listing, Listings, PodSource, Request};
+use super::kubernetes::pods::Pods;
+use super::neighbors::Directory;
+use super::protocol::{self, Attachment, ListedContainer, Listing, Listings, Request};
+use crate::backoff;
 use crate::config::SourceConfig;
+use crate::flows::PlaintextFlows;
+use crate::health::Report;
 use crate::status::StatusRegistry;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const COUNT_EVERY: Duration = Duration::from_secs(5);
 const LISTENERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the helper may be away, as it is during an upgrade.
 const FAULT_AFTER: Duration = Duration::from_secs(10);
@@ -42,6 +53,7 @@ const REPLACED_KEPT: Duration = Duration::from_secs(60);
 pub(crate) struct Containers {
     pub(crate) instances: watch::Sender<Arc<Vec<InstanceDefinition>>>,
     pub(crate) dns_sockets: watch::Sender<Vec<Arc<UdpSocket>>>,
+    directory: watch::Sender<Directory>,
 }
 
 /// Returns what the container with a key and a service reaches at one of the agent's own addresses.
@@ -53,6 +65,10 @@ pub(crate) struct FollowerDeps {
     pub(crate) servers: AgentServers,
     pub(crate) sources: BTreeMap<ServiceName, SourceConfig>,
     pub(crate) status: Arc<StatusRegistry>,
+    pub(crate) config: Arc<ConfigStore>,
+    pub(crate) health: watch::Receiver<Arc<Report>>,
+    pub(crate) plaintext_flows: Arc<PlaintextFlows>,
+    pub(crate) data_dir: PathBuf,
 }
 
 pub(crate) struct ContainerFollower {
@@ -77,6 +93,7 @@ struct CallerAddresses {
     service: ServiceName,
     upstreams: BTreeMap<SocketAddr, ServiceName>,
     servers: AgentServers,
+    directory: watch::Receiver<Directory>,
 }
 
 impl ContainerCaller for CallerAddresses {
@@ -90,7 +107,11 @@ impl ContainerCaller for CallerAddresses {
 
     fn resolve(&self, address: SocketAddr) -> Option<LocalAddress> {
         let upstream = self.upstreams.get(&address).cloned().map(LocalAddress::Upstream);
-        upstream.or_else(|| (self.servers)(&self.key, &self.service, address))
+        upstream.or_else(|| (self.servers)(&self.key, &self.service, address)).or_else(|| {
+            let found =
+                self.directory.borrow().resolve(address, &self.key, backoff::random_permille());
+            found.map(LocalAddress::Neighbors)
+        })
     }
 }
 
@@ -108,7 +129,14 @@ impl ContainerFollower {
     pub(crate) async fn start(&mut self) -> io::Result<()> {
         if self.is_installed() {
             let (stream, listing) = Listings::open().await?;
-            self.shared.declare(&listing, &Pods::default());
+            // The previous process may have let a starting container take calls.
+            let mut first = listing.clone();
+            first
+                .containers
+                .iter_mut()
+                .filter(|it| it.is_starting)
+                .for_each(|it| it.unready = None);
+            self.shared.declare(&first, &Pods::default());
             self.listing.send_replace(listing);
             self.stream = Some(stream);
         }
@@ -124,13 +152,24 @@ impl ContainerFollower {
     /// Serves the containers that `start` has found, and returns the task that follows all changes.
     pub(crate) async fn serve(mut self, deps: FollowerDeps) -> impl Future<Output = ()> + Send {
         let (mut served, first) = (Served::new(), self.listing.borrow().clone());
+        let table = watch::Sender::default();
+        if first.pods.is_some() && first.neighbors.is_some() {
+            match protocol::neighbors().await {
+                Ok(neighbors) => drop(table.send_replace(Arc::new(neighbors.cluster))),
+                Err(error) => tracing::warn!("cannot read the cluster's last addresses: {error}"),
+            }
+        }
+        let (directory, _) = redirects::directory(&first, Arc::clone(&table.borrow()), &deps);
+        self.shared.directory.send_replace(directory);
         self.shared.serve_listeners(&first, &mut served, &deps).await;
         async move {
             let (pods, shared, listings) =
                 (watch::Sender::default(), self.shared.clone(), self.listing.subscribe());
             tokio::join!(
                 self.read_listings(&deps.status),
-                follow_pods(listings.clone(), &deps, &pods),
+                cluster::run(listings.clone(), &deps, &pods, &table),
+                redirects::run(listings.clone(), table.subscribe(), &deps, &shared.directory),
+                count_direct(listings.clone(), &deps),
                 shared.apply(listings, pods.subscribe(), served, &deps),
             );
         }
@@ -177,10 +216,11 @@ impl Containers {
         &self, mut listings: watch::Receiver<Listing>, mut pods: watch::Receiver<Pods>,
         mut served: Served, deps: &FollowerDeps,
     ) {
-        let mut unattached_since = BTreeMap::new();
+        let (mut unattached_since, mut starting) = (BTreeMap::new(), Starting::default());
         loop {
-            let (listing, known) =
+            let (mut listing, known) =
                 (listings.borrow_and_update().clone(), pods.borrow_and_update().clone());
+            let has_waiting = starting.admit(&mut listing, &deps.config);
             self.declare(&listing, &known);
             let is_complete = self.serve_listeners(&listing, &mut served, deps).await;
             deps.status.report_all(
@@ -188,6 +228,7 @@ impl Containers {
                 instances::conditions(&listing, &known, &mut unattached_since),
             );
             let has_timer = !is_complete
+                || has_waiting
                 || !unattached_since.is_empty()
                 || served.values().any(|it| it.replaced_at.is_some());
             tokio::select! {
@@ -227,7 +268,7 @@ impl Containers {
             else {
                 continue;
             };
-            match serve_container(listed, deps).await {
+            match serve_container(listed, self.directory.subscribe(), deps).await {
                 Ok(sockets) => drop(entry.insert(sockets)),
                 Err(error) => {
                     tracing::debug!("cannot serve {}: {error}", listed.container);
@@ -242,7 +283,7 @@ impl Containers {
 }
 
 async fn serve_container(
-    listed: &ListedContainer, deps: &FollowerDeps,
+    listed: &ListedContainer, directory: watch::Receiver<Directory>, deps: &FollowerDeps,
 ) -> io::Result<ServedSockets> {
     let Claim { instance, addresses, .. } =
         Claim::of(&listed.container, false).map_err(io::Error::other)?;
@@ -254,6 +295,7 @@ async fn serve_container(
         service: instance.file.service,
         upstreams: addresses,
         servers: deps.servers.clone(),
+        directory,
     });
     let (mut fds, mut dns, mut accepting) = (fds.into_iter(), Vec::new(), Vec::new());
     while let (Some(tcp), Some(udp)) = (fds.next(), fds.next()) {
@@ -263,30 +305,27 @@ async fn serve_container(
     Ok(ServedSockets { dns, _accepting: accepting, replaced_at: None })
 }
 
-/// Watches this node's pods for as long as the listing names a source for them.
-async fn follow_pods(
-    mut listings: watch::Receiver<Listing>, deps: &FollowerDeps, pods: &watch::Sender<Pods>,
-) {
+/// Adds what the containers' tables count to the traffic report, and warns of refused clients.
+async fn count_direct(mut listings: watch::Receiver<Listing>, deps: &FollowerDeps) {
+    // The previous process has counted these.
+    let mut before = listings.borrow().clone();
     loop {
-        let wanted = listings.borrow_and_update().pods.clone();
-        let following = async {
-            pods.send_replace(Pods::default());
-            if let Some(PodSource { source, node }) = &wanted {
-                match deps.sources.get(source) {
-                    Some(SourceConfig::Kubernetes { access }) => {
-                        pods::follow(access.clone(), node, pods).await
-                    }
-                    _ => pods.send_modify(|pods| {
-                        pods.error =
-                            Some(format!("agent.toml has no [source.{source}] of type kubernetes"));
-                    }),
+        let (listing, mut refusals) = (listings.borrow_and_update().clone(), Vec::new());
+        for clients in DirectClients::all(&listing).filter(|_| !deps.listeners.is_closing()) {
+            refusals.extend(clients.refusal());
+            let file = &clients.claim.instance.file;
+            for is_refused in [false, true] {
+                let counts = clients.since(&before, is_refused);
+                if !file.is_client_only() || counts.values().any(|count| *count > 0) {
+                    deps.plaintext_flows.add_adopted(file.service.as_str(), counts, |_| is_refused);
                 }
             }
-            std::future::pending().await
-        };
+        }
+        deps.status.report_all("container refusals", refusals);
+        before = listing;
         tokio::select! {
-            () = following => {}
-            () = async { drop(listings.wait_for(|listing| listing.pods != wanted).await) } => {}
+            _ = listings.changed() => {}
+            () = sleep(COUNT_EVERY), if !before.containers.is_empty() => {}
         }
     }
 }

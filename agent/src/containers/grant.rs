@@ -37,9 +37,23 @@ pub struct Grant {
     /// The exceptions from `intercept`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<Net>,
+    /// The services whose containers may leave ports open. If it is unset, all may, with a warning.
+    pub(crate) allow_plaintext: Option<Vec<ServiceGlob>>,
+    /// The same for reading their private keys.
+    pub(crate) allow_export_key: Option<Vec<ServiceGlob>>,
     /// By namespace of Kubernetes or Nomad, the services that it may claim.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub namespaces: BTreeMap<String, Vec<ServiceGlob>>,
+}
+
+/// A label that weakens protection, and that the grant does not allow.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Ungranted {
+    pub(super) label: &'static str,
+    /// The key that would allow it.
+    pub(super) key: &'static str,
+    /// Whether that key is set, so that the container is refused.
+    pub(super) is_refused: bool,
 }
 
 /// Returns the file of `platform`, where the agent's service files are in `services_dir`.
@@ -122,6 +136,22 @@ impl Grant {
         dirs.filter(|dir| dir.is_dir()).map(|dir| dir.join(PLUGIN)).collect()
     }
 
+    /// Returns the labels of `container`, which claims `service`, that need more than that.
+    pub(super) fn ungranted(&self, container: &Container, service: &ServiceName) -> Vec<Ungranted> {
+        let labels = [
+            ("plaintext", "strict", "allow_plaintext", &self.allow_plaintext),
+            ("direct_ports", "", "allow_plaintext", &self.allow_plaintext),
+            ("export_key", "false", "allow_export_key", &self.allow_export_key),
+        ];
+        let weakening = labels.into_iter().filter(|(label, harmless, _, allowed)| {
+            container.labels.get(*label).is_some_and(|value| value != harmless)
+                && !allowed.iter().flatten().any(|pattern| pattern.matches(service))
+        });
+        weakening
+            .map(|(label, _, key, set)| Ungranted { label, key, is_refused: set.is_some() })
+            .collect()
+    }
+
     /// Returns whether `container` may claim `service`.
     pub(super) fn allows(&self, container: &Container, service: &ServiceName) -> bool {
         let patterns = match &container.namespace {
@@ -151,6 +181,21 @@ mod tests {
         };
         assert!(allows("shop", "shop-web") && allows("hr", "pay"));
         assert!(!allows("shop", "pay") && !allows("other", "shop-web"));
+    }
+
+    #[test]
+    fn weakening_labels_are_refused_once_their_key_is_set() {
+        let labels = [("plaintext", "permissive"), ("export_key", "true")];
+        for (keys, want) in [
+            ("", vec![("plaintext", false), ("export_key", false)]),
+            ("allow_plaintext = ['w*']\nallow_export_key = []", vec![("export_key", true)]),
+            ("allow_plaintext = ['db']\nallow_export_key = ['web']", vec![("plaintext", true)]),
+        ] {
+            let grant =
+                Grant::parse(Docker, format!("services = ['*']\n{keys}").as_bytes()).unwrap();
+            let found = grant.ungranted(&container(&labels), &"web".parse().unwrap());
+            assert_eq!(Vec::from_iter(found.iter().map(|it| (it.label, it.is_refused))), want);
+        }
     }
 
     #[test]

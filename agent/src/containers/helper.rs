@@ -7,6 +7,7 @@ mod engines;
 mod grants;
 mod network;
 mod probers;
+mod reconcile;
 mod table;
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -28,15 +29,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::engine::SIGKILL;
-use super::protocol::Request;
+use super::protocol::{MESSAGE_BYTES_MAX, Request};
 use super::rules::AgentAddresses;
 use crate::config::AgentSettings;
 
-const REQUEST_BYTES_MAX: u64 = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the helper looks for containers that have ended, and in how many steps for all else.
-const TICK: Duration = Duration::from_millis(500);
-const TICKS_PER_REVIEW: u32 = 4;
 /// How long a stop signal is held back at most. Engines allow ten seconds for the whole stop.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// How long it is held back at least: requests that are on their way are still served.
@@ -65,18 +62,9 @@ pub(super) async fn run() -> Result<(), String> {
     let helper = Arc::new(Helper { table, agent_socket: config.socket });
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let table = &helper.table;
-    let review = async {
-        for tick in (0..TICKS_PER_REVIEW).cycle() {
-            table.forget_ended();
-            if tick == 0 {
-                table.review().await;
-            }
-            sleep(TICK).await;
-        }
-    };
     mesh_net::notify::ready();
     tokio::select! {
-        () = review => {}
+        () = table.keep_up() => {}
         () = engines::follow(table, ContainerPlatform::Docker) => {}
         () = engines::follow(table, ContainerPlatform::Podman) => {}
         () = accept(&helper, listener) => {}
@@ -123,7 +111,7 @@ async fn accept(helper: &Arc<Helper>, listener: UnixListener) {
 impl Helper {
     async fn serve(self: Arc<Self>, mut stream: UnixStream) -> std::io::Result<()> {
         let mut line = Vec::new();
-        let mut input = BufReader::with_capacity(256, (&mut stream).take(REQUEST_BYTES_MAX));
+        let mut input = BufReader::new((&mut stream).take(MESSAGE_BYTES_MAX));
         timeout(REQUEST_TIMEOUT, input.read_until(b'\n', &mut line)).await??;
         let result = match serde_json::from_slice(&line) {
             Ok(Request::Watch) => return self.send_listings(stream).await,
@@ -156,6 +144,12 @@ impl Helper {
                 return Ok((json!(address), vec![socket]));
             }
             Request::Listeners { key } => return Ok((Value::Null, self.table.listeners(&key)?)),
+            Request::SocketTo { key, port } => {
+                let (socket, address) = self.table.network(&key)?.socket_to(port)?;
+                return Ok((json!(address), vec![socket]));
+            }
+            Request::Neighbors => return Ok((json!(*self.table.neighbors()), Vec::new())),
+            Request::SetNeighbors { neighbors } => self.table.set_neighbors(neighbors),
             Request::Watch => {}
             _ if !is_root => return Err("only root may attach and stop containers".to_owned()),
             Request::Attach { container, image } => {
@@ -172,6 +166,7 @@ impl Helper {
                 sleep(POD_STOP_SPREAD).await;
                 self.hold_signal(&id).await;
             }
+            Request::Check { id } => self.table.check(&id).await.map_or(Ok(()), Err)?,
             Request::End { id } => self.table.end(&id),
             Request::Release { platform } => self.table.release(platform).await,
         }
@@ -215,6 +210,6 @@ async fn requests_in_flight(socket: &Path, instance: &InstanceId) -> std::io::Re
     let (mut stream, mut line) = (UnixStream::connect(socket).await?, Vec::new());
     let request = json!({ "op": "service_drained", "name": instance });
     stream.write_all(format!("{request}\n").as_bytes()).await?;
-    BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_until(b'\n', &mut line).await?;
+    BufReader::new(stream.take(MESSAGE_BYTES_MAX)).read_until(b'\n', &mut line).await?;
     Ok(serde_json::from_slice::<Value>(&line)?["result"]["open"].as_u64())
 }

@@ -14,9 +14,11 @@ use mesh_net::files::read_bounded;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::{Engine, Event, Inspected, SIGKILL, signal_number, stop_signal};
+use super::engine::{
+    Actor, Engine, EngineError, Event, Inspected, SIGKILL, signal_number, stop_signal,
+};
 use super::grant::{Grant, grant_path};
 use super::protocol::{self, Container, RECORDS_DIR, Request, mesh_labels};
 
@@ -24,6 +26,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// How long Podman's log of events may lag.
 const EVENT_WAIT: Duration = Duration::from_secs(5);
 const EVENT_POLL: Duration = Duration::from_millis(20);
+const POD_REFUSAL: &str = "a container in a pod cannot claim a service: give its mesh labels to the \
+                           pod, with `podman pod create --label`; `podman kube play` is not supported";
 
 /// The output of the runtime's command `state`.
 #[derive(Deserialize)]
@@ -135,54 +139,94 @@ async fn podman_container(
     id: &str, state: &RuntimeState, infra: Option<&String>,
 ) -> Result<Option<(Container, Option<String>)>, String> {
     let platform = ContainerPlatform::Podman;
-    let services_dir = super::helper::agent_config().map(|config| config.services_dir);
-    let path =
-        grant_path(&services_dir.unwrap_or_else(|_| "/etc/mesh/services.d".into()), platform);
-    let grant = Grant::parse(platform, &read_bounded(&path, FILE_BYTES_MAX).unwrap_or_default());
-    let engine = Engine::new(&grant.unwrap_or_default().engine_socket(platform))?;
-    let (filters, deadline) =
-        (format!("{{\"container\":[\"{id}\"]}}"), Instant::now() + EVENT_WAIT);
-    let unknown = |cause: String| {
-        format!(
-            "cannot read the container's labels: {cause}; check `systemctl status podman.socket` and that events_logger is not none, or run `mesh agent containers uninstall podman`"
-        )
-    };
-    let actor = 'found: loop {
-        let parameters = [("stream", "false"), ("since", &state.created), ("filters", &filters)];
-        let mut events = engine.events(&parameters).await.map_err(unknown)?;
-        // Not all kinds of events have the labels.
-        while let Ok(Some(Event { action, actor })) = events.json_line().await {
-            if action == "init" && actor.id == id {
-                break 'found actor;
-            }
-        }
-        if Instant::now() >= deadline {
-            return Err(unknown("Podman has logged no event of it".to_owned()));
-        }
-        sleep(EVENT_POLL).await;
+    if state.annotations.contains_key("mesh.service") {
+        return Err(POD_REFUSAL.to_owned());
+    }
+    // The helper attaches it once Podman responds again, and reports until then that it does not.
+    let Some(actor) = podman_event(id, &state.created).await else {
+        eprintln!(
+            "mesh: cannot read the container's labels: check `systemctl status podman.socket`"
+        );
+        return Ok(None);
     };
     let signal = state.annotations.get("org.opencontainers.image.stopSignal");
     let (name, image) =
         (actor.attributes.get("name").cloned(), actor.attributes.get("image").cloned());
     let container = Container {
-        platform,
-        id: id.to_owned(),
-        name: name.unwrap_or_default(),
-        namespace: None,
-        labels: mesh_labels(actor.attributes),
         network: format!("/proc/{}/ns/net", state.pid).into(),
         stop_signal: Some(stop_signal(signal.map_or("", String::as_str))),
-        pod: None,
-        addresses: Vec::new(),
-        published: Vec::new(),
+        ..Container::new(
+            platform,
+            id.to_owned(),
+            name.unwrap_or_default(),
+            mesh_labels(actor.attributes),
+        )
     };
     // Its siblings may start first, and would then be open.
     if let Some(infra) = infra {
         let is_refused = !container.labels.is_empty() && !is_attached(infra);
-        let refusal = "a container in a pod cannot claim a service: give its mesh labels to the pod, with `podman pod create --label`; `podman kube play` is not supported";
-        return if is_refused { Err(refusal.to_owned()) } else { Ok(None) };
+        return if is_refused { Err(POD_REFUSAL.to_owned()) } else { Ok(None) };
     }
     Ok(Some((container, image.filter(|image| !image.is_empty()))))
+}
+
+/// Returns the container of the event `init`, because not all kinds of events have the labels.
+async fn podman_event(id: &str, since: &str) -> Option<Actor> {
+    let platform = ContainerPlatform::Podman;
+    let services_dir = super::helper::agent_config().map(|config| config.services_dir);
+    let path =
+        grant_path(&services_dir.unwrap_or_else(|_| "/etc/mesh/services.d".into()), platform);
+    let grant = Grant::parse(platform, &read_bounded(&path, FILE_BYTES_MAX).unwrap_or_default());
+    let socket = grant.unwrap_or_default().engine_socket(platform);
+    let (filters, deadline) =
+        (format!("{{\"container\":[\"{id}\"]}}"), Instant::now() + EVENT_WAIT);
+    let by_socket = async || {
+        let parameters = [("stream", "false"), ("since", since), ("filters", &filters)];
+        let (mut events, mut all) = (Engine::new(&socket)?.events(&parameters).await?, Vec::new());
+        while let Some(event) = events.json_line::<Event>().await? {
+            all.push(event);
+        }
+        Ok::<_, EngineError>(all)
+    };
+    while Instant::now() < deadline {
+        let all = match by_socket().await {
+            Ok(all) => all,
+            Err(_) => events_by_command(since).await?,
+        };
+        let found = all.into_iter().find(|event| event.action == "init" && event.actor.id == id);
+        if let Some(event) = found {
+            return Some(event.actor);
+        }
+        sleep(EVENT_POLL).await;
+    }
+    None
+}
+
+/// Reads Podman's events without its socket, which takes longer.
+async fn events_by_command(since: &str) -> Option<Vec<Event>> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct Printed {
+        #[serde(rename = "ID")]
+        id: String,
+        name: String,
+        image: String,
+        status: String,
+        attributes: Option<BTreeMap<String, String>>,
+    }
+    let mut command = Command::new("podman");
+    command.args(["events", "--stream=false", "--format=json", "--since", since]);
+    // Podman runs its runtime with almost no environment.
+    command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+    let output = timeout(EVENT_WAIT, command.kill_on_drop(true).output()).await.ok()?.ok()?;
+    let event = |line: &[u8]| {
+        let Printed { id, name, image, status, attributes } = serde_json::from_slice(line).ok()?;
+        let mut attributes = attributes.unwrap_or_default();
+        attributes.extend([("name".to_owned(), name), ("image".to_owned(), image)]);
+        Some(Event { action: status, actor: Actor { id, attributes } })
+    };
+    let lines = output.stdout.split(|byte| *byte == b'\n');
+    output.status.success().then(|| lines.filter_map(event).collect())
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {

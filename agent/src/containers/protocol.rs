@@ -16,20 +16,27 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+use super::neighbors::Neighbors;
+
 /// Where the helper keeps a record of each container, named after its ID, until the next boot.
 pub(super) const RECORDS_DIR: &str = "/run/mesh-containers";
 /// Longer than the helper takes to load a table, to check an image, or to drain.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-const LISTING_BYTES_MAX: u64 = 64 << 20;
+pub(super) const MESSAGE_BYTES_MAX: u64 = 64 << 20;
 
 /// The labels of a container that begin with `mesh.`, without that prefix.
 pub(super) type Labels = BTreeMap<String, String>;
 
 /// Returns the mesh's labels among `all`. A key such as `mesh.example.com/role` is another program's.
 pub(super) fn mesh_labels(all: impl IntoIterator<Item = (String, String)>) -> Labels {
+    let all = BTreeMap::from_iter(all);
+    // Compose gives a container of `run` no name on the network, so it only calls.
+    let is_one_off = all.get("com.docker.compose.oneoff").is_some_and(|it| it == "True");
+    let serves = |key: &str| matches!(key, "port" | "ports" | "check" | "metrics" | "weight");
     let own = |(key, value): (String, String)| Some((key.strip_prefix("mesh.")?.to_owned(), value));
     let is_foreign = |key: &str| key.contains('/') && !key.starts_with("meta.");
-    all.into_iter().filter_map(own).filter(|(key, _)| !is_foreign(key)).collect()
+    let own = all.into_iter().filter_map(own).filter(|(key, _)| !is_foreign(key));
+    own.filter(|(key, _)| !(is_one_off && serves(key))).collect()
 }
 
 /// A container, a pod or an allocation, as its platform describes it.
@@ -54,6 +61,34 @@ pub(super) struct Container {
     pub(super) published: Vec<u16>,
 }
 
+impl Container {
+    /// Returns one of which nothing else is known.
+    pub(super) fn new(
+        platform: ContainerPlatform, id: String, name: String, labels: Labels,
+    ) -> Self {
+        let (namespace, stop_signal, pod) = (None, None, None);
+        let (network, addresses, published) = (PathBuf::new(), Vec::new(), Vec::new());
+        Self {
+            platform,
+            id,
+            name,
+            namespace,
+            labels,
+            network,
+            stop_signal,
+            pod,
+            addresses,
+            published,
+        }
+    }
+}
+
+/// Returns whether CNI allows `id`, which is then also safe as the name of a file.
+pub(super) fn is_valid_id(id: &str) -> bool {
+    id.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
 impl std::fmt::Display for Container {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let name = self.name.escape_debug();
@@ -76,12 +111,20 @@ pub(super) enum Request {
     Listeners { key: String },
     /// Returns a new socket in a container, and the container's address.
     Socket { key: String, purpose: SocketPurpose },
+    /// Returns a new socket in a container, and the address at which `port` has a listener.
+    SocketTo { key: String, port: u16 },
+    /// Returns the last [`Neighbors`] that were set.
+    Neighbors,
+    /// Sets the addresses that containers redirect to the agent.
+    SetNeighbors { neighbors: Neighbors },
     /// Attaches a container, after checking its `image`. Only root may send this and what follows.
     Attach { container: Box<Container>, image: Option<String> },
     /// Drains a container if `signal` stops it.
     Signal { id: String, signal: u32 },
     /// Waits for the drain of a pod's infra container, if that is being stopped.
     AwaitDrain { id: String },
+    /// Fails unless a container is attached and has its rules.
+    Check { id: String },
     /// Notes that a container has ended.
     End { id: String },
     /// Removes everything from the containers of a platform.
@@ -111,6 +154,24 @@ pub struct ListedContainer {
     pub(super) is_hooked: bool,
     /// How it is attached, or why it is not.
     pub(super) attachment: Result<Attachment, String>,
+    /// Whether it is `unready` only because its engine has not checked it yet.
+    #[serde(default)]
+    pub(super) is_starting: bool,
+    /// Its addresses in the networks of Docker or Podman.
+    #[serde(default)]
+    pub(super) interfaces: Vec<IpAddr>,
+    /// What has recently reached it without the mesh, in order. `None` until that has been counted.
+    #[serde(default)]
+    pub(super) direct: Option<Vec<DirectCount>>,
+}
+
+/// The attempts of one client to connect to one port of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct DirectCount {
+    pub(super) from: IpAddr,
+    pub(super) port: u16,
+    pub(super) is_udp: bool,
+    pub(super) count: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +184,28 @@ pub(super) enum Attachment {
 }
 
 impl ListedContainer {
+    /// Returns one that has just been found.
+    pub(super) fn new(key: String, container: Container, is_hooked: bool) -> Self {
+        let unready = (!container.platform.uses_cni() && !container.labels.contains_key("check"))
+            .then(|| "its engine has not reported on it yet".to_owned());
+        Self {
+            key,
+            container,
+            phase: Phase::Running,
+            unready,
+            is_hooked,
+            attachment: Err("it is being attached".to_owned()),
+            is_starting: false,
+            interfaces: Vec::new(),
+            direct: None,
+        }
+    }
+
+    /// Returns the addresses at which its neighbors call it.
+    pub(super) fn addresses(&self) -> &[IpAddr] {
+        if self.platform().uses_cni() { &self.container.addresses } else { &self.interfaces }
+    }
+
     /// Returns its platform.
     pub fn platform(&self) -> ContainerPlatform {
         self.container.platform
@@ -171,6 +254,8 @@ pub(super) struct Listing {
     /// The faults of whole platforms, each with its fix.
     pub(super) faults: BTreeMap<String, (String, String)>,
     pub(super) pods: Option<PodSource>,
+    /// The digest of the helper's [`Neighbors`], unless it is of a release without them.
+    pub(super) neighbors: Option<u64>,
 }
 
 /// Where the agent reads the state of this node's pods.
@@ -187,6 +272,17 @@ pub(super) async fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T
     let response = timeout(CALL_TIMEOUT, container_sockets::call(request)).await;
     let late = |_| io::Error::other("mesh-containers.service did not respond in time");
     Ok(response.map_err(late)??.0)
+}
+
+/// Returns the neighbors that an earlier agent process has set.
+pub(super) async fn neighbors() -> io::Result<Neighbors> {
+    let reading = async {
+        let (stream, mut line) = (container_sockets::send(&Request::Neighbors).await?, Vec::new());
+        BufReader::new(stream.take(MESSAGE_BYTES_MAX)).read_until(b'\n', &mut line).await?;
+        let response: BTreeMap<String, Neighbors> = serde_json::from_slice(&line)?;
+        Ok(response.into_values().next().unwrap_or_default())
+    };
+    timeout(CALL_TIMEOUT / 3, reading).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// The stream of listings.
@@ -206,7 +302,7 @@ impl Listings {
     /// Not cancel safe.
     pub(super) async fn next(&mut self) -> io::Result<Listing> {
         let mut line = Vec::new();
-        match (&mut self.0).take(LISTING_BYTES_MAX).read_until(b'\n', &mut line).await? {
+        match (&mut self.0).take(MESSAGE_BYTES_MAX).read_until(b'\n', &mut line).await? {
             0 => Err(io::Error::other("mesh-containers.service has stopped")),
             _ => Ok(serde_json::from_slice(&line)?),
         }

@@ -4,6 +4,7 @@
 //! are recognized by their bytes. A resolver may send both kinds from one socket, so ours get a conntrack
 //! zone of their own.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,8 +19,11 @@ pub(super) const KUBELET_TABLE: &str = "inet mesh_kubelet";
 /// The offset of a query's name from its UDP header, and the most bytes that may precede our zone.
 const NAME_OFFSET: usize = 20;
 const PREFIX_BYTES_MAX: usize = 128;
-/// No forwarded packet has this TTL (RFC 5082).
+/// The tables of release 0.1.3 know a probe by this TTL, until a new helper has replaced them.
 const KUBELET_TTL: u8 = 255;
+const SYN: &str = "tcp flags & (syn | ack) == syn";
+/// How many clients and ports a container counts at once, and for how long after the last attempt.
+const COUNTS: &str = "size 256; flags dynamic, timeout; timeout 2m;";
 const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 /// The agent's settings that a container's rules depend on.
@@ -48,6 +52,8 @@ pub(super) struct ContainerRules<'a> {
     pub(super) ports: &'a [ListenerPorts],
     /// The addresses from which the kubelet or Nomad may probe.
     pub(super) kubelet: &'a [IpAddr],
+    /// The secret in their probes.
+    pub(super) proof: u64,
 }
 
 /// Returns the mark of the sockets that the helper makes for `purpose`.
@@ -63,6 +69,42 @@ pub(super) fn mark(purpose: SocketPurpose) -> u32 {
 /// Returns a script that deletes a container's table, if it exists.
 pub(super) fn removal() -> String {
     format!("table {TABLE}\ndelete table {TABLE}\n")
+}
+
+/// Returns a script that closes all ports of a container, whatever else its table says.
+pub(super) fn closing() -> String {
+    let lines = ["type filter hook input priority -9; policy accept;", "iif lo accept"];
+    let lines = lines.map(str::to_owned).into_iter().chain(rejections());
+    format!("table {TABLE} {{\n{}}}\n", chain("closed", lines))
+}
+
+fn rejections() -> [String; 2] {
+    [format!("{SYN} reject with tcp reset"), "meta l4proto udp ct state new reject".to_owned()]
+}
+
+/// Returns a script that lists a container's counts of direct connections.
+pub(super) fn counts_query() -> String {
+    format!("list set {TABLE} direct4\nlist set {TABLE} direct6\n")
+}
+
+/// Returns a script that changes the redirected addresses of a container from `old` to `new`.
+pub(super) fn neighbor_changes(old: &BTreeSet<SocketAddr>, new: &BTreeSet<SocketAddr>) -> String {
+    let mut script = String::new();
+    for (verb, from, without) in [("delete", old, new), ("add", new, old)] {
+        for (name, is_ipv4) in [("neighbors4", true), ("neighbors6", false)] {
+            let own = from.difference(without).filter(|address| address.is_ipv4() == is_ipv4);
+            let own = Vec::from_iter(own.map(|at| format!("{} . {}", at.ip(), at.port())));
+            if !own.is_empty() {
+                script += &format!("{verb} element {TABLE} {name} {}\n", set(own));
+            }
+        }
+    }
+    script
+}
+
+/// Returns the two fields of a SYN that hold `proof`. TCP ignores both without their flags.
+fn proof_fields(proof: u64, verb: &str) -> String {
+    format!("tcp ackseq {verb}{} tcp urgptr {verb}{}", proof as u32, (proof >> 32) as u16)
 }
 
 impl ContainerRules<'_> {
@@ -89,9 +131,18 @@ impl ContainerRules<'_> {
             ),
             chain("inbound", self.inbound()),
         ];
-        let script = format!("{}table {TABLE} {{\n{}}}\n", removal(), chains.concat());
-        // Only an intercepted connection can have the ports of one that is not.
-        if self.grant.intercept.is_empty() { script } else { with_stale_entry_rules(script) }
+        let sets = [4, 6].map(|version| {
+            let address = format!("type ipv{version}_addr");
+            format!(
+                "\tset neighbors{version} {{ {address} . inet_service; }}\n\
+                 \tset direct{version} {{ {address} . inet_proto . inet_service; {COUNTS} }}\n"
+            )
+        });
+        let script =
+            format!("{}table {TABLE} {{\n{}{}}}\n", removal(), sets.concat(), chains.concat());
+        // Only a connection that the agent passes on can have the ports of one that is redirected.
+        let passes_on = !self.grant.intercept.is_empty() || self.grant.source.is_some();
+        if passes_on { with_stale_entry_rules(script) } else { script }
     }
 
     fn resolve(&self, zone: u16) -> Vec<String> {
@@ -125,6 +176,8 @@ impl ContainerRules<'_> {
         if let Some(port) = self.agent.instance_port {
             redirect(true, format!("127.128.0.0/10 tcp dport {port}"));
         }
+        redirect(true, ". tcp dport @neighbors4".to_owned());
+        redirect(false, ". tcp dport @neighbors6".to_owned());
         let exempt = self.grant.except.iter().chain(&Net::LOOPBACK);
         let exempt = Vec::from_iter(
             exempt.map(|net| format!("{} daddr {net} return", family(net.is_ipv4()))),
@@ -134,7 +187,9 @@ impl ContainerRules<'_> {
         }
         // The exemptions precede only the intercepted networks.
         let at = lines.len() - self.grant.intercept.len();
-        lines.splice(at..at, exempt.into_iter().chain(["fib daddr type local return".to_owned()]));
+        lines.splice(at..at, exempt);
+        // Its own addresses are exempt from those, and from the two sets of neighbors.
+        lines.insert(at - 2, "fib daddr type local return".to_owned());
         lines
     }
 
@@ -145,28 +200,42 @@ impl ContainerRules<'_> {
             // With route_localnet, a neighbor could otherwise reach the listeners.
             "iif != lo ip daddr 127.0.0.0/8 drop".to_owned(),
         ];
+        for (family, addresses, _) in by_family(self.kubelet) {
+            lines.push(format!(
+                "{family} saddr {addresses} {} accept",
+                proof_fields(self.proof, "")
+            ));
+        }
+        for (version, family) in [(4, "ip"), (6, "ip6")] {
+            let key = format!("{family} saddr . meta l4proto . th dport");
+            for first in [SYN, "meta pkttype host meta l4proto udp ct state new"] {
+                let packets = format!("iif != lo meta nfproto ipv{version} {first}");
+                lines.push(format!("{packets} update @direct{version} {{ {key} counter }}"));
+            }
+        }
         if self.claim.is_open {
             return lines;
-        }
-        for (family, addresses, ttl) in by_family(self.kubelet) {
-            lines.push(format!("{family} saddr {addresses} {ttl} {KUBELET_TTL} accept"));
         }
         let direct = &self.claim.instance.options.direct_ports;
         if !direct.is_empty() {
             let ports = set(direct.iter().filter_map(|port| Ports::one(*port)));
             lines.push(format!("meta l4proto {{ tcp, udp }} th dport {ports} accept"));
         }
-        lines.push("tcp flags & (syn | ack) == syn reject with tcp reset".to_owned());
-        lines.push("meta l4proto udp ct state new reject".to_owned());
+        lines.extend(rejections());
         lines
     }
 }
 
 /// Returns the script for the host's table, with which root's connections to `pods` prove their origin.
-/// A client of a NodePort also arrives from the node's address, and any program can choose its TTL.
+/// A client of a NodePort also arrives from the node's address, but lacks the secret of each pod.
 ///
 /// Workloads on the host's network run in `cgroups`. The kernel binds a rule to the number of a cgroup.
-pub(super) fn kubelet_script(pods: &[IpAddr], cgroups: &[(&str, u64)]) -> String {
+pub(super) fn kubelet_script(proofs: &[(IpAddr, u64)], cgroups: &[(&str, u64)]) -> String {
+    let pods = &Vec::from_iter(BTreeSet::from_iter(proofs.iter().map(|(address, _)| *address)));
+    let prove = Vec::from_iter(proofs.iter().map(|(address, proof)| {
+        let (family, fields) = (family(address.is_ipv4()), proof_fields(*proof, "set "));
+        format!("{SYN} {family} daddr {address} meta skuid 0 {fields}")
+    }));
     let removal = format!("table {KUBELET_TABLE}\ndelete table {KUBELET_TABLE}\n");
     let for_pods = |action: &dyn Fn(&str) -> String| {
         let rule = |(family, addresses, ttl)| {
@@ -183,7 +252,7 @@ pub(super) fn kubelet_script(pods: &[IpAddr], cgroups: &[(&str, u64)]) -> String
     // After DNAT, because Nomad probes a port of the host.
     let hook = |name: &str| vec![format!("type filter hook {name} priority 0; policy accept;")];
     let chains = [
-        chain("probes", [hook("output"), lower.clone(), workloads, raise].concat()),
+        chain("probes", [hook("output"), lower.clone(), workloads, raise, prove].concat()),
         chain("forwarded", [hook("forward"), lower].concat()),
     ];
     let table = format!("table {KUBELET_TABLE} {{\n{}}}\n", chains.concat());

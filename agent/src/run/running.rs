@@ -155,6 +155,10 @@ impl RunningAgent {
             servers: super::consul::agent_servers(&parts, &channels, consul.as_ref()),
             sources: parts.config.sources.clone(),
             status: parts.status_registry.clone(),
+            config: parts.config_store.clone(),
+            health: channels.health.subscribe(),
+            plaintext_flows: parts.plaintext_flows.clone(),
+            data_dir: parts.config.data_dir.clone(),
         });
         let containers = containers.await;
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());

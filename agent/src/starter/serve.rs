@@ -146,7 +146,7 @@ fn read_pools(path: &Path) -> io::Result<Vec<Arc<Pool>>> {
 }
 
 /// Resolves links, and checks that no other user can change or replace the result.
-fn trusted_path(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn trusted_path(path: &Path) -> io::Result<PathBuf> {
     let path = path.canonicalize()?;
     // From the root down, so that a part cannot be exchanged after its check.
     for part in path.ancestors().collect::<Vec<_>>().into_iter().rev() {

@@ -1,6 +1,7 @@
 //! `mesh agent containers`.
 
 mod cni;
+mod discover;
 mod docker;
 mod host;
 mod podman;
@@ -65,6 +66,10 @@ Examples:
     /// List the containers of this host that claim a service
     #[command(after_help = "Examples:\n  mesh agent containers list")]
     List,
+    Discover(discover::DiscoverArgs),
+    /// Put the mesh's runtime back into a rewritten daemon.json; docker.service runs this
+    #[command(after_help = "Examples:\n  mesh agent containers restore")]
+    Restore,
 }
 
 #[derive(Args, Default, PartialEq)]
@@ -95,6 +100,14 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let services_dir = AgentSettings::read(Path::new("/etc/mesh"))?.services_dir;
     let (platform, changed, text) = match command {
         ContainersCommand::List => return list(context, &services_dir).await,
+        ContainersCommand::Discover(args) => {
+            return discover::run(context, args, &services_dir).await;
+        }
+        ContainersCommand::Restore => {
+            let changed = docker::restore().await?;
+            let text = if changed { "restored the mesh's runtime" } else { "nothing changes" };
+            (ContainerPlatform::Docker, changed, text.to_owned())
+        }
         ContainersCommand::Install { platform, grant } => {
             let path = grant_path(&services_dir, platform);
             let changed = install(platform, grant, &path).await?;
@@ -139,6 +152,9 @@ async fn install(
     Grant::parse(platform, text.as_bytes()).map_err(CliError::Usage)?;
     if subprocess::find("nft").is_none() {
         return Err(CliError::Refused("nft is missing\n  hint: install nftables".to_owned()));
+    }
+    if platform == ContainerPlatform::Nomad {
+        cni::check_nomad().await?;
     }
     let installing = async {
         let is_new = existing.is_none() && write(path, text.as_bytes(), 0o644)?;

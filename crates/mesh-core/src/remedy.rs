@@ -195,6 +195,23 @@ remedies! {
     unpublish_port(port) "stop publishing it, or add the label mesh.direct_ports={port} if clients outside the mesh must reach it";
     chain_plugin() "check the cluster's network plugin there, and run `mesh agent containers install kubernetes`";
     watch_pods() "check that the API server is up and that the source in agent.toml may list and watch pods; after a change, run `systemctl reload mesh-agent` there";
+    hook_docker()
+        "add the keys runtimes.mesh and default-runtime to whatever manages that file, and run \
+         `mesh agent containers install docker` there";
+    watch_services()
+        "let the agent's account list and watch services too, as the manual's page on Kubernetes \
+         shows";
+    renew_kubernetes_token()
+        "let the agent's account create its own token, as the manual's page on Kubernetes shows, \
+         or write a new token to its token_file";
+    declare_container_port(port) "add {port} to the label mesh.port or mesh.ports";
+    open_container_port(port) "add {port} to the label mesh.direct_ports";
+    admit_container_client(port)
+        "give that client the label mesh.service and an allow rule, or add {port} to the label \
+         mesh.direct_ports";
+    grant_label(key, service, platform)
+        "add {service} to the list {key} in /etc/mesh/containers.d/{platform}.toml there, or \
+         remove the label";
     recreate_pod() "delete the pod, so that its replacement is attached";
 
     // Sites and secrets

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mesh_sys::sync::Unpoisoned;
 pub use reqwest::Url;
-use reqwest::{Client, StatusCode};
+use reqwest::{Client, RequestBuilder, StatusCode};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -120,13 +120,31 @@ impl RegistryClient {
     pub async fn get(
         &self, segments: &[&str], query: &[(&str, &str)],
     ) -> Result<RegistryResponse, RegistryError> {
+        self.send(segments, |client, url| client.get(url).query(query)).await
+    }
+
+    /// Posts `body` to the base URL with further path `segments`.
+    ///
+    /// # Errors
+    /// Fails unless the server responds with 200 or 201.
+    pub async fn post(
+        &self, segments: &[&str], body: &serde_json::Value,
+    ) -> Result<RegistryResponse, RegistryError> {
+        let json =
+            |client: Client, url| client.post(url).header("content-type", "application/json");
+        self.send(segments, |client, url| json(client, url).body(body.to_string())).await
+    }
+
+    async fn send(
+        &self, segments: &[&str], build: impl FnOnce(Client, Url) -> RequestBuilder,
+    ) -> Result<RegistryResponse, RegistryError> {
         let mut url = self.access.url.clone();
         if !segments.is_empty()
             && let Ok(mut path) = url.path_segments_mut()
         {
             path.pop_if_empty().extend(segments);
         }
-        let mut request = self.client()?.get(url).query(query).header("accept", "application/json");
+        let mut request = build(self.client()?, url).header("accept", "application/json");
         let token = self.token()?;
         if let Some(token) = &token {
             request = request.bearer_auth(token);
@@ -216,10 +234,10 @@ impl RegistryResponse {
         }
     }
 
-    /// Fails unless the status is 200. An error is shown to viewers, so it never repeats `token`.
+    /// Fails unless the status is 200 or 201. Viewers see errors, so none repeats `token`.
     async fn check(mut self, token: Option<&str>) -> Result<Self, RegistryError> {
         let status = self.inner.status();
-        if status != StatusCode::OK {
+        if !matches!(status, StatusCode::OK | StatusCode::CREATED) {
             self.fill().await?;
             // Kubernetes wraps its message in JSON.
             let json: serde_json::Value = serde_json::from_slice(&self.buffer).unwrap_or_default();

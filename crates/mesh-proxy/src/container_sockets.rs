@@ -44,6 +44,13 @@ struct SocketRequest<'a> {
     purpose: SocketPurpose,
 }
 
+#[derive(Serialize)]
+#[serde(tag = "op", rename = "socket_to")]
+struct SocketToRequest<'a> {
+    key: &'a str,
+    port: u16,
+}
+
 /// Returns the path of the helper's socket, which `MESH_AGENT_CONTAINERS_SOCKET` overrides.
 pub fn helper_path() -> PathBuf {
     std::env::var_os("MESH_AGENT_CONTAINERS_SOCKET")
@@ -106,9 +113,9 @@ pub async fn network_cookie(key: &str) -> io::Result<u64> {
     mesh_sys::unix_peer::network_cookie(open(key, SocketPurpose::App).await?.0)
 }
 
-/// Runs `attempt` on the container's own address, and on its loopback address if that is refused. Many
-/// images trust clients on loopback more than others.
-async fn reach<T, F: Future<Output = io::Result<T>>>(
+/// Runs `attempt` on the container's own address, then on its loopback address, and then wherever
+/// else `port` has a listener. Many images trust clients on loopback more than others.
+async fn reach<T: Send, F: Future<Output = io::Result<T>>>(
     key: &str, port: u16, attempt: impl Fn(OwnedFd, SocketAddr) -> F,
 ) -> io::Result<T> {
     let (socket, own) = open(key, SocketPurpose::App).await?;
@@ -116,13 +123,22 @@ async fn reach<T, F: Future<Output = io::Result<T>>>(
         // The kernel would choose 127.0.0.1.
         rustix::net::bind(&socket, &SocketAddr::from((own, 0)))?;
     }
-    match attempt(socket, (own, port).into()).await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            attempt(open(key, SocketPurpose::App).await?.0, (Ipv4Addr::LOCALHOST, port).into())
-                .await
-        }
-        result => result,
+    let is_refused = |result: &io::Result<T>| {
+        result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    };
+    let mut result = attempt(socket, (own, port).into()).await;
+    if is_refused(&result) {
+        let (socket, _) = open(key, SocketPurpose::App).await?;
+        result = attempt(socket, (Ipv4Addr::LOCALHOST, port).into()).await;
     }
+    // The helper refuses if nothing listens, and the application's refusal then stands.
+    if is_refused(&result)
+        && let Ok((address, mut fds)) = call::<IpAddr>(&SocketToRequest { key, port }).await
+        && let Some(socket) = fds.pop()
+    {
+        result = attempt(socket, (address, port).into()).await;
+    }
+    result
 }
 
 /// Connects to `port` of the application in the container `key`. The caller must apply a timeout.

@@ -134,18 +134,20 @@ pub(crate) struct HttpTarget {
     mode: TargetMode,
     port: u16,
     path: Option<Box<HostPath>>,
+    is_neighbor: bool,
 }
 
 impl HttpTarget {
     pub(crate) fn by_host() -> Self {
-        Self { mode: TargetMode::ByHost, port: 0, path: None }
+        Self { mode: TargetMode::ByHost, port: 0, path: None, is_neighbor: false }
     }
 }
 
 impl From<Destination> for HttpTarget {
-    fn from(Destination { service, instance, path, port, .. }: Destination) -> Self {
+    fn from(Destination { service, instance, path, port, is_neighbor, .. }: Destination) -> Self {
         let path = path.map(Box::new);
-        Self { mode: instance.map_or(TargetMode::Fixed(service), TargetMode::Instance), port, path }
+        let mode = instance.map_or(TargetMode::Fixed(service), TargetMode::Instance);
+        Self { mode, port, path, is_neighbor }
     }
 }
 
@@ -393,6 +395,9 @@ impl LocalConnection {
         let redirect = match (&target.mode, &target.path) {
             (TargetMode::Instance(instance), Some(path)) => {
                 RedirectWatch::start(&worker, calling_service(&source), instance, path.dialed)
+            }
+            (TargetMode::Instance(instance), None) if target.is_neighbor => {
+                Some(RedirectWatch::of_neighbor(&worker, instance))
             }
             _ => None,
         };

@@ -78,6 +78,7 @@ RUN_BY = {
         "test_status_follows_keys_that_are_published_by_hand": "publish_jwt_keys"
     },
     "compat/gateway/test_kek.py": {"test_server_with_an_outdated_key_file_is_reported": "add_kek"},
+    "hosts/scenes/container_platforms.py": {"managed_file": "hook_docker"},
     "hosts/rehearsal/operations.py": {
         "narrow_node_policy": "allow_on_node",
         "reload_with_typo": "reload_agent",

@@ -1,7 +1,9 @@
 """What happens to a fleet, in the order in which it does. Each scene leaves the mesh well."""
 
 from scenes.adoption import caller_rebooted, first_server_down, fleet_adopted, fleet_joined, fleet_removed, running_fleet
+from scenes.cluster_ips import cluster_ips
 from scenes.container_features import bridge_recipe, container_failures, container_features
+from scenes.container_platforms import compose, container_churn
 from scenes.containers import docker, podman
 from scenes.elastic import host_group, pools
 from scenes.ending import back_in, by_rpm, lintian, purge
@@ -26,7 +28,10 @@ from scenes.typed import typed
 from scenes.web_server import port_80
 from scenes.workload_identity import workload_identity
 
-CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe, workload_identity]
+CONTAINERS = [
+    podman, kubernetes, cluster_ips, nomad, compose, container_churn, container_features, container_failures,
+    bridge_recipe, workload_identity,
+]
 SCENES = [
     packages, repackaged, typed, newcomer, single_host, host_readings, first_and_last, docker, *CONTAINERS, playbooks, bootstrap, adopted, not_adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,

@@ -64,6 +64,10 @@ class ContainerHost:
         labels = f"-l mesh.service={service} -l mesh.port=8080"
         self.sh(f"{engine} run -d --name {name} {labels} {options} box")
 
+    def address_of(self, container: str, engine: str = "docker") -> str:
+        template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
+        return self.sh(f"{engine} inspect -f '{template}' {container}")
+
     def call(self, path: str, caller: str = "ledger") -> str:
         """Calls the first service of `path`, and returns the caller that each service saw."""
         return self.attempt(f"mesh service exec {caller} -- curl -sSf -m 10 {url(path)}")
@@ -92,9 +96,9 @@ class ContainerHost:
         eventually(f"mesh status says {text!r}", 40, lambda: text in self.attempt("mesh status"))
 
     @contextmanager
-    def under_load(self, engine: str, service: str) -> Iterator[None]:
+    def under_load(self, engine: str, service: str, options: str = "") -> Iterator[None]:
         """No call of a container to `service` may fail meanwhile."""
-        self.sh(f"{engine} run -d --name load -l mesh.service=job box /load {service}")
+        self.sh(f"{engine} run -d --name load -l mesh.service=job {options} box /load {service}")
 
         def passed() -> int:
             return self.attempt(f"{engine} logs load").count("ok")

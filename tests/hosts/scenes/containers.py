@@ -18,6 +18,26 @@ def podman(fleet: Fleet) -> None:
     with container_hosts(fleet, "pod") as (host,):
         labeled_containers(host, "podman")
         pod_is_drained(host)
+        without_socket(host)
+
+
+def without_socket(host: ContainerHost) -> None:
+    pod = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "played", "annotations": {"mesh.service": "web"}},
+        "spec": {"containers": [{"name": "box", "image": "localhost/box"}]},
+    }
+    host.write("/root/pod.yaml", json.dumps(pod))
+    host.sh("""podman import -c 'ENTRYPOINT ["/bin/sleep", "9999"]' /srv/box.tar pause""")
+    infra = '[engine]\ninfra_image = "localhost/pause"\n'
+    host.write("/etc/containers/containers.conf.d/infra.conf", infra)
+    said = host.attempt("podman kube play pod.yaml")
+    expect("`podman kube play` is not supported" in said, said)
+    host.sh("systemctl stop podman.socket podman.service")
+    expect(host.sh("podman run --rm box /bin/echo has run") == "has run", "it does not start")
+    said = host.attempt("podman run --rm -l mesh.service=job box /bin/echo has run")
+    expect("podman.socket" in said and "has run" not in said, f"it starts unprotected: {said}")
 
 
 def pod_is_drained(host: ContainerHost) -> None:
@@ -77,11 +97,12 @@ def calls_have_identities(host: ContainerHost, engine: str) -> None:
     host.healthy("cart", 1)
     expect("403" in host.call("cart/orders"), "cart may call orders")
 
-    template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
-    address = host.sh(f"{engine} inspect -f '{template}' orders-1")
-    for neighbor in ("web", "outsider"):
-        direct = host.attempt(f"{engine} exec {neighbor} wget -qO- {address}:8080/health")
-        expect("refused" in direct, f"{neighbor} reaches orders directly: {direct}")
+    host.healthy("orders", 2)
+    for name in ("orders-1", host.address_of("orders-1", engine)):
+        for neighbor, want in {"web": "web", "cart": "403", "outsider": "refused"}.items():
+            if neighbor != "outsider" or name == "orders-1":
+                call = f"{engine} exec {neighbor} wget -qO- {name}:8080/cgi-bin/hop"
+                eventually(f"`{call}` says {want}", 10, lambda c=call, w=want: w in host.attempt(c))
     outside = host.attempt(f"{engine} exec outsider wget -qO- {url('orders')}")
     expect("refused" in outside, f"a container outside the mesh reaches {outside!r}")
     other = host.attempt(f"{engine} exec web wget -qO- outsider/health")

@@ -53,17 +53,19 @@ CONTROL_PLANE = """
 mkdir -p /etc/kube; cd /etc/kube
 openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -subj /CN=ca 2>/dev/null
 openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out pem -subj /CN=api -CA ca.pem \
-    -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false 2>/dev/null
+    -CAkey ca.key -addext subjectAltName=DNS:kube -addext basicConstraints=CA:false 2>/dev/null
 echo admin,admin,1,system:masters >tokens
 systemd-run -q --unit=etcd etcd --data-dir /var/lib/etcd
 systemd-run -q --unit=kube-apiserver --working-directory=/etc/kube kube-apiserver \
-    --etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1 --advertise-address=10.77.0.2 \
+    --etcd-servers=http://127.0.0.1:2379 --bind-address=0.0.0.0 --advertise-address=10.77.0.2 \
     --tls-cert-file=pem --tls-private-key-file=key --token-auth-file=tokens \
     --authorization-mode=RBAC --service-account-issuer=https://127.0.0.1 \
     --service-account-key-file=pem --service-account-signing-key-file=key \
     --service-cluster-ip-range=198.51.100.0/24 --endpoint-reconciler-type=none \
     --disable-admission-plugins=ServiceAccount
-kubectl config set-cluster c --server=https://127.0.0.1:6443 --certificate-authority=$PWD/ca.pem
+"""
+CLIENT = """
+kubectl config set-cluster c --server=https://kube:6443 --certificate-authority=/etc/kube/ca.pem
 kubectl config set-credentials admin --token=admin
 kubectl config set-context c --cluster=c --user=admin; kubectl config use-context c
 """
@@ -77,7 +79,7 @@ kubectl create token mesh >/etc/mesh/kube.token
 cat >>/etc/mesh/agent.toml <<'END'
 [source.cluster]
 type = "kubernetes"
-url = "https://127.0.0.1:6443"
+url = "https://kube:6443"
 token_file = "/etc/mesh/kube.token"
 ca = "/etc/kube/ca.pem"
 END
@@ -145,7 +147,7 @@ def kubernetes(fleet: Fleet) -> None:
     """A request passes from a pod to a Compose container to a unit, each with its own identity."""
     with container_hosts(fleet, "dock", "kube") as (dock, kube):
         start_compose_example(dock)
-        start_node(kube)
+        start_node(kube, NETWORK, kube)
         kube.sh(from_manual("kubernetes.md", "sh") + SOURCE)
         files = kube.files()
         kube.sh("mesh agent containers install kubernetes --source cluster --service pod")
@@ -175,9 +177,14 @@ def kubernetes(fleet: Fleet) -> None:
 
         in_pod(kube, "one", "rm /www/health")
         eventually("an unready pod gets no calls", 30, lambda: "503" in dock.call("pod"))
+        kube.sh("systemctl kill -s STOP mesh-containers")
         kube.write(CONFLIST, json.dumps(NETWORK))
-        eventually("the plugin is back", 10, lambda: "mesh-cni" in kube.sh(f"cat {CONFLIST}"))
         start_pod(kube, "two", claim)
+        eventually("its address", 60, lambda: kube.sh("grep -l '\"two\"' /var/lib/cni/results/*"))
+        kube.sh("systemctl kill -s CONT mesh-containers")
+        eventually("the plugin is back", 10, lambda: "mesh-cni" in kube.sh(f"cat {CONFLIST}"))
+        dock.reports("pod default/two was attached only after it had started")
+        plugin_follows_the_specification(kube)
         kube.sh("kubectl delete pod one")
         dock.reaches("pod/orders", "ledger pod")
         dock.is_well()
@@ -190,6 +197,27 @@ def kubernetes(fleet: Fleet) -> None:
         expect(json.loads(kube.sh(f"cat {CONFLIST}")) == NETWORK, "the network has changed")
 
 
+def plugin_follows_the_specification(host: ContainerHost) -> None:
+    listed = host.sh("cat $(grep -l '\"two\"' /run/mesh-containers/*)")
+    pod = json.loads(listed)["listed"]["container"]
+    annotations = {"io.kubernetes.cri.pod-annotations": {"mesh.service": "pod"}}
+    good = json.dumps({"cniVersion": "1.0.0", "runtimeConfig": annotations})
+    arguments = "K8S_POD_NAMESPACE=default;K8S_POD_NAME=two;K8S_POD_UID=1"
+    for command, container, config, want in (
+        ("CHECK", pod["id"], good, None),
+        ("CHECK", "other_pod.1", good, 100),
+        ("DEL", "other_pod.1", good, None),
+        ("DEL", "../a", good, 4),
+        ("MOVE", "a", good, 4),
+        ("ADD", "a", "{", 6),
+        ("ADD", "a", good.replace("1.0.0", "9.9.9"), 1),
+    ):
+        variables = f"CNI_COMMAND={command} CNI_CONTAINERID={container} CNI_ARGS='{arguments}'"
+        plugin = f"{variables} CNI_NETNS={pod['network']} /usr/lib/cni/mesh-cni"
+        said = host.attempt(f"echo '{config}' | {plugin}")
+        expect(json.loads(said or "{}").get("code") == want, f"{command} {container}: {said}")
+
+
 def start_compose_example(host: ContainerHost) -> None:
     host.start_engine("docker")
     link(host, "docker-compose", "5.5.1", "docker-compose")
@@ -200,24 +228,29 @@ def start_compose_example(host: ContainerHost) -> None:
     host.reaches("web/orders/ledger", "ledger web orders")
 
 
-def start_node(host: ContainerHost) -> None:
+def start_node(host: ContainerHost, network: dict, control: ContainerHost) -> None:
+    """The `control` host, which is called kube, comes first."""
     link(host, "etcd", "3.4.16", "etcd")
     link(host, "kubernetes-server", "1.34.3", "kube-apiserver", "kubelet")
     link(host, "kubernetes-client", "1.34.3", "kubectl")
     host.write("/etc/containerd/config.toml", CONTAINERD)
     host.write("/etc/kube/kubelet.json", json.dumps(KUBELET))
-    host.write(CONFLIST, json.dumps(NETWORK))
+    host.write(CONFLIST, json.dumps(network))
     host.start_engine("docker")
     host.sh("""docker import -c 'CMD ["/bin/sleep", "999999"]' /srv/box.tar pause""")
     host.sh("docker save box pause >box.oci; systemctl disable --now docker docker.socket")
     host.sh("ctr -n k8s.io images import --snapshotter native box.oci; iptables -P FORWARD ACCEPT")
-    host.sh(CONTROL_PLANE)
+    if host is control:
+        host.sh(CONTROL_PLANE)
+    else:
+        host.write("/etc/kube/ca.pem", control.sh("cat /etc/kube/ca.pem"))
+    host.sh(CLIENT)
     eventually("the API server", 40, lambda: host.sh("kubectl get --raw /readyz") == "ok")
     for index, (name, value) in enumerate(SYSCTLS.items()):
         host.sh(f"echo {value} >/run/s{index}; mount --bind /run/s{index} /proc/sys/{name}")
     options = "--config=/etc/kube/kubelet.json --kubeconfig=/root/.kube/config"
     host.sh(f"ln -s null /dev/kmsg; systemd-run -q --unit=kubelet kubelet {options}")
-    eventually("the node", 60, lambda: " Ready" in host.sh("kubectl get node"))
+    eventually("the node", 60, lambda: " Ready" in host.sh(f"kubectl get node {host.name}"))
 
 
 def start_pod(host: ContainerHost, name: str, annotations: dict, **settings: object) -> None:
@@ -239,7 +272,9 @@ def start_pod(host: ContainerHost, name: str, annotations: dict, **settings: obj
 
 def in_pod(host: ContainerHost, name: str, command: str) -> str:
     label = f'labels.\\"io.kubernetes.container.name\\"=={name}'
-    container = host.sh(f"ctr -n k8s.io containers list -q {label}")
+    tasks = host.sh("ctr -n k8s.io task list | grep RUNNING")
+    found = host.sh(f"ctr -n k8s.io containers list -q {label}").split()
+    container = next(one for one in found if one in tasks)
     return host.attempt(f"ctr -n k8s.io task exec --exec-id test {container} {command}")
 
 

@@ -9,7 +9,7 @@ use mesh_core::remedy;
 use tokio::time::Instant;
 
 use crate::containers::claim::Claim;
-use crate::containers::pods::Pods;
+use crate::containers::kubernetes::pods::Pods;
 use crate::containers::protocol::{Attachment, ListedContainer, Listing, Phase};
 
 /// How long a running pod may be missing from the list. Its status lags when it ends.
@@ -78,7 +78,7 @@ pub(super) fn conditions(
     };
     let before = std::mem::take(unattached_since);
     let all = pods.by_uid.iter().flatten().filter(|_| pods.error.is_none());
-    for (uid, pod) in all.filter(|(uid, pod)| pod.is_running && !pod.is_deleted && !is_listed(uid))
+    for (uid, pod) in all.filter(|(uid, pod)| pod.has_network && !pod.is_deleted && !is_listed(uid))
     {
         let since = before.get(uid).copied().unwrap_or_else(Instant::now);
         unattached_since.insert(uid.clone(), since);

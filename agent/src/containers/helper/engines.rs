@@ -1,19 +1,24 @@
 //! Follows Docker and Podman, for the health of containers and for those that no hook has announced.
 //!
-//! Events get lost, so everything is also listed regularly. A failed listing removes nothing: whether a
+//! An event only says which container to compare, and all are compared regularly. A failed listing removes nothing: whether a
 //! container has ended is read from the kernel.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mesh_core::catalog::ContainerPlatform;
 use mesh_core::remedy;
 use tokio::time::{Instant, interval, sleep};
 
+use super::network::inode_at;
+use super::reconcile::{ImageCheck, Observed, Repair, repairs};
 use super::table::ContainerTable;
-use crate::containers::engine::{Engine, Event, signal_number};
+use crate::containers::engine::{Engine, EngineError, Event, signal_number};
 use crate::containers::protocol::mesh_labels;
 
-const LIST_EVERY: Duration = Duration::from_secs(30);
+const LIST_EVERY: Duration = Duration::from_secs(10);
+/// How long an engine that has ended its events may take to exit.
+const EXIT_WAIT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long an engine may fail, as it does while it starts or stops.
 const FAULT_AFTER: Duration = Duration::from_secs(60);
@@ -24,8 +29,16 @@ pub(super) async fn check_image(
     table: &ContainerTable, platform: ContainerPlatform, image: Option<&str>,
 ) -> Result<(), String> {
     let (Some(image), Some(grant)) = (image, table.grant(platform)) else { return Ok(()) };
-    let fault = Engine::new(&grant.engine_socket(platform))?.image_fault(image).await;
-    fault.map_err(|error| format!("cannot check its image: {error}"))?.map_or(Ok(()), Err)
+    let checking = async { Engine::new(&grant.engine_socket(platform))?.image_fault(image).await };
+    match checking.await {
+        Ok(fault) => fault.map_or(Ok(()), Err),
+        // Podman names the image by a tag, which may have gone. It is checked by its ID next.
+        Err(EngineError::NotFound(_)) if platform == ContainerPlatform::Podman => Ok(()),
+        Err(error) => Err(format!(
+            "cannot check its image: {error}; {}",
+            String::from(remedy::start_engine(platform))
+        )),
+    }
 }
 
 /// Follows the engine of `platform` whenever that is installed. Never returns.
@@ -51,11 +64,9 @@ pub(super) async fn follow(table: &ContainerTable, platform: ContainerPlatform) 
             table.report(&subject, None);
         };
         let socket = grant.engine_socket(platform);
-        let Err(error) =
-            async { watch(table, platform, &Engine::new(&socket)?, listed).await }.await
-        else {
-            continue;
-        };
+        let result = async { watch(table, platform, &Engine::new(&socket)?, listed).await }.await;
+        table.report(&format!("{platform} containers"), None);
+        let Err(error) = result else { continue };
         if failing_since.get_or_insert_with(Instant::now).elapsed() >= FAULT_AFTER {
             let message = format!("the containers of {platform} cannot be listed: {error}");
             table.report(&subject, Some((message, remedy::start_engine(platform).into())));
@@ -63,7 +74,7 @@ pub(super) async fn follow(table: &ContainerTable, platform: ContainerPlatform) 
         let failed_at = Instant::now();
         sleep(RETRY_PAUSE).await;
         // The same process may be shutting down. One that has never responded is starting.
-        while has_listed && pid() == process && failed_at.elapsed() < LIST_EVERY {
+        while has_listed && pid() == process && failed_at.elapsed() < EXIT_WAIT {
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -72,53 +83,104 @@ pub(super) async fn follow(table: &ContainerTable, platform: ContainerPlatform) 
 /// Runs until the engine fails or is uninstalled. `listed` is called after each complete listing.
 async fn watch(
     table: &ContainerTable, platform: ContainerPlatform, engine: &Engine, mut listed: impl FnMut(),
-) -> Result<(), String> {
-    let mut events = engine.events(&[("filters", r#"{"type":["container"]}"#)]).await?;
+) -> Result<(), EngineError> {
+    let mut events = engine.events(&[("filters", r#"{"type":["container","network"]}"#)]).await?;
     let mut listing = interval(LIST_EVERY);
     listing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while table.grant(platform).is_some() {
         // Cancel safe: the stream keeps what it has read of a line.
         let event = tokio::select! {
-            event = events.json_line::<Event>() => event.map_err(|error| error.to_string())?,
+            event = events.json_line::<Event>() => event?,
             _ = listing.tick() => {
-                for id in engine.labeled().await? {
-                    refresh(table, platform, engine, &id).await;
-                }
+                reconcile_all(table, platform, engine).await?;
                 listed();
                 continue;
             }
         };
-        let Event { action, actor } = event.ok_or("the engine has ended its stream of events")?;
+        let Event { action, actor } = event.ok_or(EngineError::Ended)?;
         let signal = actor.attributes.get("signal").and_then(|signal| signal_number(signal));
-        match (action.split(':').next(), signal) {
-            _ if mesh_labels(actor.attributes).is_empty() => {}
+        let changed = match (action.split(':').next(), signal) {
+            (Some("connect" | "disconnect"), _) => {
+                let id = actor.attributes.get("container").unwrap_or(&actor.id);
+                table.record(id).map(|_| id)
+            }
+            _ if mesh_labels(actor.attributes.clone()).is_empty() => None,
             (Some("start" | "restart" | "health_status" | "pause" | "unpause"), _) => {
-                refresh(table, platform, engine, &actor.id).await
+                Some(&actor.id)
             }
-            (Some("die" | "died"), _) => table.forget_ended(),
-            (Some("kill"), Some(signal)) if !table.was_hooked(&actor.id) => {
-                table.signal(&actor.id, signal)
+            (Some("die" | "died"), _) => {
+                table.forget_ended();
+                None
             }
-            _ => {}
+            (Some("kill"), Some(signal)) => {
+                if table.record(&actor.id).is_some_and(|record| !record.listed.is_hooked) {
+                    table.signal(&actor.id, signal);
+                }
+                None
+            }
+            _ => None,
+        };
+        if let Some(id) = changed
+            && let Err(error) = reconcile(table, platform, engine, id).await
+        {
+            tracing::warn!("cannot inspect a container, and will try again: {error}");
         }
     }
     Ok(())
 }
 
-/// Attaches the container `id` if it runs and is unknown, and records its health.
-async fn refresh(table: &ContainerTable, platform: ContainerPlatform, engine: &Engine, id: &str) {
-    // It may have been removed since.
-    let Ok(found) = engine.inspect(id).await else { return };
-    if found.state.pid == 0 {
-        return;
+/// Reconciles all that run or are recorded, and reports what fails.
+async fn reconcile_all(
+    table: &ContainerTable, platform: ContainerPlatform, engine: &Engine,
+) -> Result<(), EngineError> {
+    let labeled = engine.running().await?.into_iter().filter_map(|(id, is)| is.then_some(id));
+    let mut fault = None;
+    for id in BTreeSet::from_iter(labeled.chain(table.ids(platform))) {
+        if let Err(error) = reconcile(table, platform, engine, &id).await {
+            let message = format!("the state of container {id:.12} is unknown: {error}");
+            fault = Some((message, remedy::read_errors("mesh-containers").into()));
+        }
     }
+    table.report(&format!("{platform} containers"), fault);
+    Ok(())
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Repairs the differences between the container `id` and its record.
+async fn reconcile(
+    table: &ContainerTable, platform: ContainerPlatform, engine: &Engine, id: &str,
+) -> Result<(), RepairError> {
+    let Some(found) = engine.inspect(id).await? else { return Ok(()) };
     let container = found.container(platform, found.state.pid);
-    if table.is_in_pod(&container) {
-        return;
+    // Without a namespace, it has just ended.
+    let inode = inode_at(&container.network).filter(|_| !table.is_in_pod(&container));
+    let Some(inode) = inode else { return Ok(()) };
+    let (unready, is_starting) = (found.unready(), found.is_starting());
+    let observed =
+        Observed { container, inode, unready, is_starting, interfaces: found.interfaces() };
+    for repair in repairs(&observed, table.record(id).as_ref()) {
+        match repair {
+            Repair::Add => drop(
+                table.insert(observed.container.clone(), false).map_err(RepairError::Refused)?,
+            ),
+            Repair::Update => table.update(&observed),
+            Repair::CheckImage => {
+                let (check, result) = match engine.image_fault(&found.image).await {
+                    Ok(fault) => (ImageCheck::Found(fault), Ok(())),
+                    Err(EngineError::NotFound(_)) => (ImageCheck::Gone, Ok(())),
+                    Err(error) => (ImageCheck::Failed(error.to_string()), Err(error)),
+                };
+                table.judge_image(id, check).await;
+                result?;
+            }
+        }
     }
-    if !table.has_checked(&container) {
-        let Ok(image_fault) = engine.image_fault(&found.image).await else { return };
-        table.adopt(container.clone(), image_fault).await;
-    }
-    table.update(&container, found.unready());
+    Ok(())
 }

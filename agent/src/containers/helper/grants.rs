@@ -1,7 +1,6 @@
 //! Reads the grants. A broken file keeps its last valid contents, also across a restart.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use mesh_core::catalog::ContainerPlatform;
@@ -54,13 +53,6 @@ impl Grants {
 }
 
 fn read_trusted(path: &Path) -> Result<Vec<u8>, String> {
-    let is_roots = |path: &Path| {
-        std::fs::metadata(path).is_ok_and(|it| it.uid() == 0 && it.mode() & 0o022 == 0)
-    };
-    if !is_roots(path) || !path.parent().is_some_and(is_roots) {
-        return Err(
-            "it and its directory must belong to root, and be writable only by root".to_owned()
-        );
-    }
-    read_bounded(path, FILE_BYTES_MAX).map_err(|error| Chain(&error).to_string())
+    let path = crate::starter::trusted_path(path).map_err(|error| error.to_string())?;
+    read_bounded(&path, FILE_BYTES_MAX).map_err(|error| Chain(&error).to_string())
 }

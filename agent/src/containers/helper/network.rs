@@ -1,7 +1,7 @@
 //! Does things inside the network namespace of a container.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -18,6 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::containers::proc_net::{TcpSocket, own_addresses};
 use crate::containers::rules::{ListenerPorts, mark};
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -72,13 +73,39 @@ impl Network {
     /// Returns a new TCP socket, and the container's own address.
     pub(super) fn socket(&self, purpose: SocketPurpose) -> Result<(OwnedFd, Ipv4Addr), String> {
         self.inside(|| {
-            let is_ipv6 = purpose == SocketPurpose::Outside6;
-            let family = if is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
-            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-            let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-            socket2::SockRef::from(&socket).set_mark(mark(purpose))?;
+            let socket = marked_socket(purpose, purpose == SocketPurpose::Outside6)?;
             Ok((socket, own_address().unwrap_or(UNCONNECTED_ADDRESS)))
         })
+    }
+
+    /// Returns a new TCP socket for the application, and an address at which `port` has a listener.
+    pub(super) fn socket_to(&self, port: u16) -> Result<(OwnedFd, IpAddr), String> {
+        self.inside(|| {
+            let listeners = ["tcp", "tcp6"].into_iter().flat_map(|name| {
+                let file = File::open(format!("/proc/thread-self/net/{name}")).into_iter();
+                let lines =
+                    file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+                // Listeners come first.
+                lines.filter_map(|it| TcpSocket::parse(&it)).take_while(|it| it.remote.is_none())
+            });
+            let found = listeners.map(|socket| socket.local).find(|local| local.port() == port);
+            let ip = match found.ok_or(io::ErrorKind::ConnectionRefused)?.ip() {
+                IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+                IpAddr::V4(Ipv4Addr::UNSPECIFIED) => {
+                    own_address().unwrap_or(UNCONNECTED_ADDRESS).into()
+                }
+                ip => ip,
+            };
+            Ok((marked_socket(SocketPurpose::App, ip.is_ipv6())?, ip))
+        })
+    }
+
+    /// Returns the addresses of its interfaces.
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        let read = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+        let all = || Ok(own_addresses(&read("fib_trie")?, &read("if_inet6").unwrap_or_default()));
+        // The engine names them too, a moment later.
+        self.inside(all).unwrap_or_default()
     }
 
     /// Opens the agent's sockets on loopback, at ports that are not `is_taken`.
@@ -113,11 +140,17 @@ impl Network {
 
     /// Runs the nftables `script` inside.
     pub(super) async fn load(&self, script: &str) -> Result<(), String> {
+        self.run_nft(&[], script).await.map(drop)
+    }
+
+    /// Like `load`, with further `options`. Returns the output.
+    pub(super) async fn run_nft(&self, options: &[&str], script: &str) -> Result<Vec<u8>, String> {
         let mut command = Command::new("nft");
         command
+            .args(options)
             .args(["-f", "-"])
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let child = self.inside(|| command.kill_on_drop(true).spawn());
         let mut child =
@@ -134,8 +167,16 @@ impl Network {
         let output = output.map_err(|error| format!("cannot run nft: {error}"))?;
         let errors = String::from_utf8_lossy(&output.stderr);
         let failed = || format!("nft failed: {}", errors.lines().next().unwrap_or_default());
-        output.status.success().then_some(()).ok_or_else(failed)
+        output.status.success().then_some(output.stdout).ok_or_else(failed)
     }
+}
+
+fn marked_socket(purpose: SocketPurpose, is_ipv6: bool) -> io::Result<OwnedFd> {
+    let family = if is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(family, SocketType::STREAM, flags, None)?;
+    socket2::SockRef::from(&socket).set_mark(mark(purpose))?;
+    Ok(socket)
 }
 
 /// Returns the address from which this thread reaches `destination`. No packet is sent.

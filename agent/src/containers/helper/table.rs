@@ -3,11 +3,13 @@
 //! A container whose claim is no longer granted loses its listeners and keeps its rules, so it is cut
 //! off and never open. A new helper gives each container new listeners.
 
+mod upkeep;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::catalog::ContainerPlatform;
@@ -16,25 +18,28 @@ use mesh_core::name::InstanceId;
 use mesh_core::remedy;
 use mesh_net::files::read_bounded;
 use mesh_sys::sync::Unpoisoned;
-use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use serde::Serialize;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::grants::Grants;
 use super::network::{ContainerSockets, Network, inode_at};
 use super::probers;
+use super::reconcile::{ImageCheck, Observed, Record};
 use crate::containers::claim::Claim;
-use crate::containers::cni;
 use crate::containers::engine::SIGKILL;
-use crate::containers::grant::{Grant, grant_path};
+use crate::containers::grant::{Grant, Ungranted, grant_path};
+use crate::containers::neighbors::Neighbors;
 use crate::containers::protocol::{
-    Attachment, Container, ListedContainer, Listing, Phase, PodSource, RECORDS_DIR,
+    Attachment, Container, Listing, MESSAGE_BYTES_MAX, Phase, PodSource, RECORDS_DIR, is_valid_id,
 };
-use crate::containers::rules::{self, AgentAddresses, ContainerRules, KUBELET_TABLE};
+use crate::containers::rules::{self, AgentAddresses, ContainerRules};
 
 /// How long a container stays listed after it has ended.
 const LINGER: Duration = Duration::from_secs(2);
 const RECORD_BYTES_MAX: u64 = 2 << 20;
+/// The file beside the records that has the agent's neighbors. No ID begins with a dot.
+const NEIGHBORS_FILE: &str = ".neighbors";
 
 pub(super) struct ContainerTable {
     services_dir: PathBuf,
@@ -43,6 +48,7 @@ pub(super) struct ContainerTable {
     /// Held while rules are loaded. It has the host's script for the kubelet.
     loading: tokio::sync::Mutex<String>,
     listing: watch::Sender<Listing>,
+    neighbors_changed: Notify,
 }
 
 #[derive(Default)]
@@ -53,6 +59,7 @@ struct TableState {
     agent: AgentAddresses,
     host_addresses: BTreeSet<IpAddr>,
     faults: BTreeMap<String, (String, String)>,
+    neighbors: Arc<Neighbors>,
 }
 
 struct Entry {
@@ -61,15 +68,21 @@ struct Entry {
     sockets: Option<ContainerSockets>,
     /// The rules that this process has loaded.
     script: String,
+    /// The neighbors that those redirect.
+    neighbors: Arc<Neighbors>,
+    /// Whether it has been attached or refused, and whether that was by the current settings.
+    is_decided: bool,
+    is_reviewed: bool,
     ended_at: Option<Instant>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Record {
-    listed: ListedContainer,
-    inode: u64,
-    /// Whether its image was checked by its ID, and what is wrong with that.
-    image_fault: Option<Result<(), String>>,
+/// A change to the table of a container.
+struct RulesUpdate {
+    network: Network,
+    /// What `nft` must run, and what the table then has.
+    commands: String,
+    script: String,
+    neighbors: Arc<Neighbors>,
 }
 
 impl ContainerTable {
@@ -84,10 +97,17 @@ impl ContainerTable {
         for path in
             std::fs::read_dir(RECORDS_DIR).into_iter().flatten().flatten().map(|it| it.path())
         {
+            if path.ends_with(NEIGHBORS_FILE) {
+                // If it is lost, the agent sees that in the listing and sends it again.
+                let bytes = read_bounded(&path, MESSAGE_BYTES_MAX).unwrap_or_default();
+                state.neighbors = Arc::new(serde_json::from_slice(&bytes).unwrap_or_default());
+                continue;
+            }
             let entry = read_bounded(&path, RECORD_BYTES_MAX).ok().and_then(|bytes| {
                 let record: Record = serde_json::from_slice(&bytes).ok()?;
                 let network = host.open(&record.listed.container.network).ok()?;
-                (network.inode == record.inode).then(|| Entry::new(record, network))
+                (network.inode == record.inode)
+                    .then(|| Entry { is_decided: true, ..Entry::new(record, network) })
             });
             match entry {
                 Some(entry) => drop(state.entries.insert(entry.record.listed.key.clone(), entry)),
@@ -102,6 +122,7 @@ impl ContainerTable {
             state,
             loading: Default::default(),
             listing: Default::default(),
+            neighbors_changed: Notify::new(),
         };
         table.change(|state| keys.iter().for_each(|key| drop(table.prepare(state, key))));
         Ok(table)
@@ -146,41 +167,47 @@ impl ContainerTable {
         result
     }
 
-    /// Lists a running container, and attaches it unless its image has a fault.
-    pub(super) async fn adopt(&self, container: Container, image_fault: Option<String>) {
+    /// Records the `check` of the image of the container `id`, and attaches or refuses that.
+    pub(super) async fn judge_image(&self, id: &str, check: ImageCheck) {
         let _loading = self.loading.lock().await;
-        let Ok(key) = self.insert(container, false) else { return };
-        if let Some(entry) = self.lock().entries.get_mut(&key) {
-            entry.record.image_fault = Some(image_fault.map_or(Ok(()), Err));
-        }
-        let _listed_with_its_error = self.load(&key).await;
-    }
-
-    /// Returns whether this run of `container` is listed, and its image has been checked.
-    pub(super) fn has_checked(&self, container: &Container) -> bool {
-        let (key, state) =
-            (key_of(container, inode_at(&container.network).unwrap_or(0)), self.lock());
-        state
-            .entries
-            .get(&key)
-            .is_some_and(|entry| entry.record.image_fault.is_some() && entry.ended_at.is_none())
-    }
-
-    pub(super) fn was_hooked(&self, id: &str) -> bool {
-        self.lock().running(id).is_some_and(|entry| entry.record.listed.is_hooked)
-    }
-
-    /// Records what the engine says of `container`.
-    pub(super) fn update(&self, container: &Container, unready: Option<String>) {
-        self.change(|state| {
-            let Some(entry) = state.running(&container.id) else { return };
-            let listed = &mut entry.record.listed;
-            if (&listed.unready, &listed.container.published) != (&unready, &container.published) {
-                (listed.unready, listed.container.published) =
-                    (unready, container.published.clone());
-                entry.save();
-            }
+        let key = self.lock().running(id).map(|entry| {
+            entry.record.note_image(check);
+            entry.record.listed.key.clone()
         });
+        if let Some(key) = key {
+            let _listed_with_its_error = self.load(&key).await;
+        }
+    }
+
+    /// Returns the record of the running container `id`.
+    pub(super) fn record(&self, id: &str) -> Option<Record> {
+        self.lock().running(id).map(|entry| entry.record.clone())
+    }
+
+    /// Returns the IDs of the containers of `platform`.
+    pub(super) fn ids(&self, platform: ContainerPlatform) -> Vec<String> {
+        let state = self.lock();
+        let all = state.entries.values().map(|entry| &entry.record.listed.container);
+        all.filter(|one| one.platform == platform).map(|one| one.id.clone()).collect()
+    }
+
+    /// Records what the engine says of a container.
+    pub(super) fn update(&self, observed: &Observed) {
+        self.change(|state| {
+            let Some(entry) = state.running(&observed.container.id) else { return };
+            entry.record.update(observed);
+            entry.save();
+        });
+    }
+
+    pub(super) fn neighbors(&self) -> Arc<Neighbors> {
+        self.lock().neighbors.clone()
+    }
+
+    pub(super) fn set_neighbors(&self, neighbors: Neighbors) {
+        save(NEIGHBORS_FILE, &neighbors);
+        self.change(|state| state.neighbors = Arc::new(neighbors));
+        self.neighbors_changed.notify_one();
     }
 
     /// Drains the container `id` if `signal` stops it.
@@ -249,40 +276,6 @@ impl ContainerTable {
         self.admit_kubelet(&mut kubelet_script, false).await;
     }
 
-    /// Applies changed settings, and repairs what other programs have removed.
-    pub(super) async fn review(&self) {
-        let has_changed = self.read_settings();
-        let is_due = |entry: &Entry| {
-            let is_loaded = !entry.script.is_empty() || entry.network.inode == self.host.inode;
-            entry.ended_at.is_none()
-                && (has_changed || !is_loaded || entry.record.listed.attachment.is_err())
-        };
-        let due = Vec::from_iter(
-            self.lock().entries.iter().filter(|(_, it)| is_due(it)).map(|(key, _)| key.clone()),
-        );
-        for key in due {
-            let _loading = self.loading.lock().await;
-            let _listed_with_its_error = self.load(&key).await;
-        }
-        let mut kubelet_script = self.loading.lock().await;
-        self.admit_kubelet(&mut kubelet_script, true).await;
-        let platform = ContainerPlatform::Kubernetes;
-        // A plugin that is listed and missing would keep all pods from starting.
-        let chained = self.grant(platform).map(|grant| {
-            match grant.plugin_links().iter().any(|link| link.exists()) {
-                true => cni::chain(&grant.conf_dir(platform), true),
-                false => Err("the mesh's CNI plugin is not installed".to_owned()),
-            }
-        });
-        if chained == Some(Ok(true)) {
-            tracing::warn!("put the plugin back into the network configuration");
-        }
-        let message = chained
-            .and_then(Result::err)
-            .map(|error| format!("new pods are not attached: {error}"));
-        self.report("cni", message.map(|message| (message, remedy::chain_plugin().into())));
-    }
-
     /// Sets or clears the `fault` of `subject`, which has a message and a fix.
     pub(super) fn report(&self, subject: &str, fault: Option<(String, String)>) {
         if self.lock().faults.get(subject) != fault.as_ref() {
@@ -293,8 +286,8 @@ impl ContainerTable {
         }
     }
 
-    /// Returns whether the grants or the agent's settings have changed.
-    fn read_settings(&self) -> bool {
+    /// Reads the grants and the agent's settings. If they differ, all containers are reviewed.
+    fn read_settings(&self) {
         let grants = Grants::read(&self.services_dir);
         let agent = super::agent_config().ok().map(|config| AgentAddresses::of(&config));
         let mut state = self.lock();
@@ -303,28 +296,26 @@ impl ContainerTable {
             state.set_host_addresses(probers::host_addresses());
         }
         if (&state.grants, &state.agent) == (&grants, &agent) {
-            return false;
+            return;
         }
         (state.grants, state.agent) = (grants, agent);
-        // The next review then loads them all, even if this is not one.
-        state.entries.values_mut().for_each(|entry| entry.script.clear());
+        state.entries.values_mut().for_each(|entry| entry.is_reviewed = false);
         drop(state);
         self.change(|_| {});
-        true
     }
 
     /// Adds this run of `container` unless it is known, and returns its key.
-    fn insert(&self, container: Container, is_hooked: bool) -> Result<String, String> {
-        if container.id.is_empty()
-            || !container.id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-        {
+    pub(super) fn insert(&self, container: Container, is_hooked: bool) -> Result<String, String> {
+        if !is_valid_id(&container.id) {
             return Err("its ID is invalid".to_owned());
         }
         let network = self
             .host
             .open(&container.network)
             .map_err(|error| format!("cannot open its network: {error}"))?;
-        let (key, mut state) = (key_of(&container, network.inode), self.lock());
+        let (mut record, mut state) =
+            (Record::new(container, network.inode, is_hooked), self.lock());
+        let (key, container) = (record.listed.key.clone(), &record.listed.container);
         let is_same = |entry: &Entry| {
             entry.ended_at.is_none() && entry.record.listed.container.network == container.network
         };
@@ -335,52 +326,71 @@ impl ContainerTable {
         if state.entries.len() >= 2 * INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));
         }
-        let unready = (!container.platform.uses_cni() && !container.labels.contains_key("check"))
-            .then(|| "its engine has not reported on it yet".to_owned());
-        let attachment = Err(String::new());
-        let listed = ListedContainer {
-            key: key.clone(),
-            container,
-            phase: Phase::Running,
-            unready,
-            is_hooked,
-            attachment,
-        };
-        let record = Record { listed, inode: network.inode, image_fault: None };
+        if network.inode != self.host.inode && !container.platform.uses_cni() {
+            record.listed.interfaces = network.addresses();
+        }
         state.entries.insert(key.clone(), Entry::new(record, network));
         Ok(key)
     }
 
     /// Brings the container `key` in line with its claim and the grants. The caller holds `loading`.
     async fn load(&self, key: &str) -> Result<(), String> {
-        let prepared = self.prepare(&mut self.lock(), key);
-        let result = match prepared {
-            Ok(Some((network, script))) => network.load(&script).await.map(|()| Some(script)),
-            other => other.map(|_| None),
+        let result = loop {
+            let prepared = self.prepare(&mut self.lock(), key);
+            let Ok(Some(update)) = prepared else { break prepared.map(drop) };
+            let result = update.network.load(&update.commands).await;
+            let mut state = self.lock();
+            let Some(entry) = state.entries.get_mut(key) else { break result };
+            match result {
+                Ok(()) => (entry.script, entry.neighbors) = (update.script, update.neighbors),
+                // Only its neighbors were to change, but another program has changed the table.
+                Err(_) if std::mem::take(&mut entry.script) == update.script => continue,
+                Err(_) => {}
+            }
+            break result;
         };
+        if result.is_err() {
+            self.close_ungranted(key).await;
+        }
         self.change(|state| {
             let Some(entry) = state.entries.get_mut(key).filter(|entry| entry.ended_at.is_none())
             else {
                 return;
             };
-            match &result {
-                Ok(script) => entry.script = script.clone().unwrap_or_else(|| entry.script.clone()),
-                Err(error) => entry.refuse(error),
-            }
+            result.iter().for_each(|()| entry.is_reviewed = true);
+            result.as_ref().err().into_iter().for_each(|error| entry.refuse(error));
+            entry.is_decided = true;
             entry.save();
         });
-        result.map(drop)
+        result
+    }
+
+    /// Closes the ports that the container `key` had opened before its grant forbade that.
+    async fn close_ungranted(&self, key: &str) {
+        let script = rules::closing();
+        let network = {
+            let mut state = self.lock();
+            let ungranted = state.entries.get(key).map(|entry| state.ungranted(entry));
+            let is_due =
+                ungranted.iter().flatten().any(|it| it.is_refused && it.label != "export_key");
+            let entry = state.entries.get_mut(key).filter(|it| is_due && it.script != script);
+            let entry = entry.filter(|it| it.is_decided && it.network.inode != self.host.inode);
+            let Some(entry) = entry else { return };
+            entry.script.clone_from(&script);
+            entry.network.clone()
+        };
+        if let Err(error) = network.load(&script).await {
+            tracing::error!("cannot close the ports of a container: {error}");
+        }
     }
 
     /// Decides on the claim of `key`, and opens its sockets. Returns the rules, if they must be loaded.
-    fn prepare(
-        &self, state: &mut TableState, key: &str,
-    ) -> Result<Option<(Network, String)>, String> {
+    fn prepare(&self, state: &mut TableState, key: &str) -> Result<Option<RulesUpdate>, String> {
         let judged = self.judge(state, key);
-        let TableState { entries, agent, host_addresses, .. } = state;
+        let TableState { entries, agent, host_addresses, neighbors, .. } = state;
         let entry = entries.get_mut(key).ok_or("the container has ended")?;
         let (claim, grant) = judged.inspect_err(|error| entry.refuse(error))?;
-        let listed = &mut entry.record.listed;
+        let Record { listed, proof, .. } = &mut entry.record;
         if entry.network.inode == self.host.inode {
             listed.attachment = Ok(Attachment::Cgroup(cgroup_of(&listed.container.network)?));
             return Ok(None);
@@ -394,10 +404,19 @@ impl ContainerTable {
             }
         };
         let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
-        let script =
-            ContainerRules { claim: &claim, grant: &grant, agent, ports: &sockets.ports, kubelet }
-                .script();
-        Ok((script != entry.script).then(|| (entry.network.clone(), script)))
+        let (claim, grant, ports, proof) = (&claim, &grant, &sockets.ports, *proof);
+        let script = ContainerRules { claim, grant, agent, ports, kubelet, proof }.script();
+        let commands = if script == entry.script {
+            rules::neighbor_changes(&entry.neighbors.redirected, &neighbors.redirected)
+        } else {
+            script.clone() + &rules::neighbor_changes(&BTreeSet::new(), &neighbors.redirected)
+        };
+        let (network, neighbors) = (entry.network.clone(), neighbors.clone());
+        if commands.is_empty() {
+            entry.neighbors = neighbors;
+            return Ok(None);
+        }
+        Ok(Some(RulesUpdate { network, commands, script, neighbors }))
     }
 
     /// Returns the claim of `key` and its grant, or why it is refused.
@@ -405,7 +424,7 @@ impl ContainerTable {
         let Entry { record, network, .. } =
             state.entries.get(key).ok_or("the container has ended")?;
         let container @ Container { platform, .. } = &record.listed.container;
-        record.image_fault.clone().unwrap_or(Ok(()))?;
+        record.image_refusal().map_or(Ok(()), Err)?;
         let is_on_host = network.inode == self.host.inode;
         let claim = Claim::of(container, is_on_host)?;
         let grant = state.grants.by_platform.get(platform);
@@ -415,6 +434,11 @@ impl ContainerTable {
             (&claim.instance.file.service, grant_path(&self.services_dir, *platform));
         if !grant.allows(container, service) {
             return Err(format!("{} does not let it claim the service {service}", path.display()));
+        }
+        let mut ungranted = grant.ungranted(container, service).into_iter();
+        if let Some(Ungranted { label, key, .. }) = ungranted.find(|it| it.is_refused) {
+            let path = path.display();
+            return Err(format!("mesh.{label} needs {service} in the list {key} in {path}"));
         }
         if is_on_host && !grant.intercept.is_empty() {
             return Err(format!("`intercept` in {} needs a network of its own", path.display()));
@@ -432,38 +456,6 @@ impl ContainerTable {
                 other.record.listed.container
             )),
             None => Ok((claim, grant.clone())),
-        }
-    }
-
-    /// Loads the host's table for the kubelet's probes if it differs from `loaded`, or is missing.
-    async fn admit_kubelet(&self, loaded: &mut String, checks_table: bool) {
-        let mut pods: Vec<IpAddr> = {
-            let state = self.lock();
-            let running = state.entries.values().filter(|entry| entry.ended_at.is_none());
-            running.flat_map(|entry| entry.record.listed.container.addresses.clone()).collect()
-        };
-        pods.sort();
-        pods.dedup();
-        let cgroups = probers::workload_cgroups();
-        let script = rules::kubelet_script(&pods, &cgroups);
-        let is_missing =
-            async || self.host.load(&format!("list table {KUBELET_TABLE}\n")).await.is_err();
-        if script != *loaded || checks_table && !pods.is_empty() && is_missing().await {
-            let result = self.host.load(&script).await;
-            // A kernel before 5.13 cannot match a cgroup, and failing probes would restart all pods.
-            let plain = rules::kubelet_script(&pods, &[]);
-            let has_plain = result.is_err() && self.host.load(&plain).await.is_ok();
-            *loaded = if result.is_ok() { script } else { String::new() };
-            let effect = match has_plain || result.is_ok() {
-                true => "pods that run as root on the host's network can bypass the mesh",
-                false => "the health checks of the kubelet and Nomad are refused",
-            };
-            let cause = result.err().or(cgroups.is_empty().then(|| probers::NO_CGROUP.to_owned()));
-            let message = cause.filter(|_| !pods.is_empty()).map(|it| format!("{effect}: {it}"));
-            self.report(
-                "kubelet",
-                message.map(|it| (it, remedy::read_errors("mesh-containers").into())),
-            );
         }
     }
 
@@ -486,7 +478,7 @@ impl TableState {
         if std::mem::replace(&mut self.host_addresses, addresses) != self.host_addresses {
             let all = self.entries.values_mut();
             all.filter(|entry| entry.record.listed.platform().uses_cni())
-                .for_each(|entry| entry.script.clear());
+                .for_each(|entry| entry.is_reviewed = false);
         }
     }
 
@@ -494,6 +486,14 @@ impl TableState {
         self.entries
             .values_mut()
             .find(|entry| entry.record.listed.container.id == id && entry.ended_at.is_none())
+    }
+
+    fn ungranted(&self, entry: &Entry) -> Vec<Ungranted> {
+        let listed = &entry.record.listed;
+        let claim = self.grants.by_platform.get(&listed.platform()).zip(listed.service());
+        claim
+            .map(|(grant, service)| grant.ungranted(&listed.container, &service))
+            .unwrap_or_default()
     }
 
     fn listing(&self) -> Listing {
@@ -504,6 +504,17 @@ impl TableState {
                 (path.display().to_string(), "correct the file; its last valid contents apply");
             faults.insert(path.clone(), (format!("{path}: {error}"), fix.to_owned()));
         }
+        for entry in self.entries.values().filter(|entry| entry.is_decided) {
+            let listed = &entry.record.listed;
+            let Some(service) = listed.service().filter(|_| listed.attachment.is_ok()) else {
+                continue;
+            };
+            for Ungranted { label, key, .. } in self.ungranted(entry) {
+                let message = format!("{service} has the label mesh.{label} without a grant");
+                let fix = remedy::grant_label(key, &service, listed.platform()).into();
+                faults.insert(format!("{service} {key}"), (message, fix));
+            }
+        }
         let pods = by_platform.get(&ContainerPlatform::Kubernetes).and_then(|grant| {
             let host = || rustix::system::uname().nodename().to_string_lossy().to_lowercase();
             Some(PodSource {
@@ -511,16 +522,24 @@ impl TableState {
                 node: grant.node.clone().unwrap_or_else(host),
             })
         });
-        // One that is being attached has neither a result nor an error yet.
-        let decided = self.entries.values().map(|entry| &entry.record.listed);
-        let decided = decided.filter(|listed| listed.attachment != Err(String::new()));
-        Listing { containers: decided.cloned().collect(), faults, pods }
+        let decided = self.entries.values().filter(|entry| entry.is_decided);
+        let containers = decided.map(|entry| entry.record.listed.clone()).collect();
+        Listing { containers, faults, pods, neighbors: Some(self.neighbors.digest) }
     }
 }
 
 impl Entry {
     fn new(record: Record, network: Network) -> Self {
-        Self { record, network, sockets: None, script: String::new(), ended_at: None }
+        Self {
+            record,
+            network,
+            sockets: None,
+            script: String::new(),
+            neighbors: Arc::default(),
+            is_decided: false,
+            is_reviewed: false,
+            ended_at: None,
+        }
     }
 
     fn refuse(&mut self, reason: &str) {
@@ -532,15 +551,8 @@ impl Entry {
         self.delete_record();
     }
 
-    /// The directory is in memory, so nothing is synced.
     fn save(&self) {
-        let path = Path::new(RECORDS_DIR).join(&self.record.listed.container.id);
-        let (bytes, new) =
-            (serde_json::to_vec(&self.record).unwrap_or_default(), path.with_extension("new"));
-        if let Err(error) = std::fs::write(&new, bytes).and_then(|()| std::fs::rename(&new, &path))
-        {
-            tracing::error!("cannot write {}: {error}", path.display());
-        }
+        save(&self.record.listed.container.id, &self.record);
     }
 
     fn delete_record(&self) {
@@ -549,9 +561,13 @@ impl Entry {
     }
 }
 
-/// A restarted container has another namespace. That of an entry stays open, so its number is not reused.
-fn key_of(container: &Container, inode: u64) -> String {
-    format!("{}.{inode}", container.id)
+/// The directory is in memory, so nothing is synced.
+fn save(name: &str, value: &impl Serialize) {
+    let (path, new) = (Path::new(RECORDS_DIR).join(name), Path::new(RECORDS_DIR).join(".new"));
+    let bytes = serde_json::to_vec(value).unwrap_or_default();
+    if let Err(error) = std::fs::write(&new, bytes).and_then(|()| std::fs::rename(&new, &path)) {
+        tracing::error!("cannot write {}: {error}", path.display());
+    }
 }
 
 /// Returns the cgroup of the process whose `network` is given as `/proc/PID/ns/net`.

@@ -6,11 +6,26 @@ use mesh_agent::containers::{Grant, cni, grant_path};
 use mesh_core::catalog::ContainerPlatform;
 use serde_json::json;
 
-use super::host::{AGENT, remove, write};
+use super::host::{AGENT, output, remove, write};
 use crate::error::CliError;
 
 pub(super) fn is_hooked(grant: &Grant) -> bool {
     grant.plugin_links().iter().any(|link| link.exists())
+}
+
+/// Refuses a Nomad that does not name an allocation's namespace, because a job could then name any.
+pub(super) async fn check_nomad() -> Result<(), CliError> {
+    // Without the program, Nomad may be installed later.
+    let printed = output("nomad", &["version"]).await.unwrap_or_default();
+    let version = printed.split_whitespace().nth(1).unwrap_or_default().trim_start_matches('v');
+    let numbers = Vec::from_iter(version.split(['.', '+', '-']).map_while(|it| it.parse().ok()));
+    if !numbers.is_empty() && numbers < vec![1_u32, 9, 4] {
+        return Err(CliError::Refused(format!(
+            "a job of Nomad {version} can choose the namespace that the mesh sees\n  hint: upgrade \
+             Nomad to 1.9.4 or later"
+        )));
+    }
+    Ok(())
 }
 
 pub(super) fn install(platform: ContainerPlatform, grant: &Grant) -> Result<bool, CliError> {

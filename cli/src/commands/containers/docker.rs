@@ -19,6 +19,8 @@ const NAME: &str = "mesh";
 const WRAPPER: &str = "/etc/docker/mesh/runtime";
 /// A copy of daemon.json from before the install. It is empty if there was none.
 const ORIGINAL: &str = "/etc/docker/mesh/daemon.json.original";
+/// A copy of daemon.json as `restore` has left it, by which the helper knows to warn.
+const RESTORED: &str = "/etc/docker/mesh/daemon.json.restored";
 const DEFAULT: &str = "default-runtime";
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_POLL: Duration = Duration::from_millis(100);
@@ -38,7 +40,7 @@ pub(super) async fn install(grant: &Grant) -> Result<bool, CliError> {
         )));
     }
     let (bytes, mut config) = load(Path::new(CONFIG))?;
-    let is_new = config[DEFAULT] != NAME;
+    let (is_new, lacks_runtime) = (config[DEFAULT] != NAME, config["runtimes"][NAME].is_null());
     if is_new {
         remove(Path::new(ORIGINAL))?;
         write(Path::new(ORIGINAL), &bytes, 0o600)?;
@@ -47,12 +49,32 @@ pub(super) async fn install(grant: &Grant) -> Result<bool, CliError> {
     entry["path"] = json!(WRAPPER);
     let has_wrapper = write_wrapper(Path::new(WRAPPER), Some("docker"), &runtime)?;
     (config["runtimes"][NAME], config[DEFAULT]) = (entry, NAME.into());
-    let has_config = is_new && store(&config)?;
+    let has_config = (is_new || lacks_runtime) && store(&config)?;
+    remove(Path::new(RESTORED))?;
     if let Err(error) = reload(grant, NAME).await {
         write(Path::new(CONFIG), &bytes, 0o644)?;
         return Err(error);
     }
     Ok(has_wrapper || has_config)
+}
+
+/// Puts the mesh's runtime back into a file that another program has rewritten. Docker could
+/// otherwise start no container that was created with it, labeled or not.
+pub(super) async fn restore() -> Result<bool, CliError> {
+    let (_, mut config) = load(Path::new(CONFIG))?;
+    let is_needed = Path::new(WRAPPER).exists() && config["runtimes"][NAME].is_null();
+    if !is_needed || conflicting_flag().await.is_some() {
+        return Ok(false);
+    }
+    let (name, mut entry, _) = wrapped_runtime()?;
+    entry["path"] = json!(WRAPPER);
+    config["runtimes"][NAME] = entry;
+    // Another default, such as one for GPUs, is the operator's choice.
+    if config[DEFAULT].as_str().is_none_or(|default| default == name) {
+        config[DEFAULT] = NAME.into();
+    }
+    write(Path::new(RESTORED), config.to_string().as_bytes(), 0o600)?;
+    store(&config)
 }
 
 /// A container keeps the runtime that it was created with, so the name stays for as long as one has it.
@@ -63,6 +85,7 @@ pub(super) async fn uninstall(grant: &Grant) -> Result<bool, CliError> {
     let ((name, _, runtime), (_, mut config)) = (wrapped_runtime()?, load(Path::new(CONFIG))?);
     let (bytes, original) = load(Path::new(ORIGINAL))?;
     write_wrapper(Path::new(WRAPPER), None, &runtime)?;
+    remove(Path::new(RESTORED))?;
     if config[DEFAULT] == NAME {
         // A reload ignores a key that is missing.
         config[DEFAULT] = name.as_str().into();

@@ -32,24 +32,32 @@ const QUIET_POLLS: u32 = 3;
 pub(crate) struct OutlastArgs {
     #[command(flatten)]
     socket: SocketArgs,
+    /// Only announce the shutdown, for a unit that the agent must outlast
+    #[arg(long, env = "MESH_AGENT_NET_OUTLAST_NO_WAIT")]
+    no_wait: bool,
 }
 
-/// Returns at once unless this host is shutting down, and redirects or observes calls.
+/// Returns at once unless this host is shutting down, and has containers or redirects or observes
+/// calls.
 pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
-    let Some(OutlastArgs { socket }) = context.added_args()? else { return Ok(()) };
+    let Some(OutlastArgs { socket, no_wait }) = context.added_args()? else { return Ok(()) };
     let deadline = Instant::now() + WAIT_MAX;
     let has_opted_in = Path::new("/etc/mesh").join(OPT_IN_FILE).exists();
-    if !has_opted_in && !Path::new(REDIRECT_FILE).exists()
+    let is_adopted = has_opted_in || Path::new(REDIRECT_FILE).exists();
+    // Podman's containers are units and scopes of their own, with no engine to stop after.
+    if !is_adopted && !Path::new("/run/mesh-containers").exists()
         || systemctl(&["is-system-running"], deadline).await != "stopping"
     {
         return Ok(());
     }
     // Other hosts must stop calling this one before its applications end.
-    if let Err(error) = query_agent::<()>(&socket.socket, &AgentRequest::AnnounceShutdown).await {
+    if is_adopted
+        && let Err(error) = query_agent::<()>(&socket.socket, &AgentRequest::AnnounceShutdown).await
+    {
         note(&format!("cannot announce the shutdown: {error}"));
     }
     let mut quiet = 0;
-    while quiet < QUIET_POLLS && Instant::now() < deadline {
+    while !no_wait && quiet < QUIET_POLLS && Instant::now() < deadline {
         let jobs = systemctl(&["list-jobs", "--no-legend", "--plain", "--full"], deadline).await;
         quiet = if is_other_unit_busy(&jobs) { 0 } else { quiet + 1 };
         sleep(POLL_INTERVAL).await;

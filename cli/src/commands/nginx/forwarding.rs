@@ -65,7 +65,8 @@ impl Forwarder<'_> {
         }
         let asked = scope.get("proxy_read_timeout");
         let timeout = asked.and_then(|asked| seconds(asked.arg(0)));
-        if let Some(asked) = asked.filter(|_| timeout.is_none_or(|seconds| seconds > HOUR_SECONDS)) {
+        if let Some(asked) = asked.filter(|_| timeout.is_none_or(|seconds| seconds > HOUR_SECONDS))
+        {
             self.notes.differs(asked, "check timeout, at most 1 h, and idle_timeout, at most 24 h");
         }
         let timeout = timeout.unwrap_or(60).min(DAY_SECONDS);

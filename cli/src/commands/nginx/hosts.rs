@@ -102,7 +102,8 @@ fn may_refuse(block: &[Directive]) -> bool {
         "return" => one.arg(0).parse::<u16>().is_ok_and(|status| status >= 400),
         // Only some clients may be able to reach the address.
         "listen" => {
-            let port = ["[::]:", "*:", "0.0.0.0:"].iter().find_map(|any| one.arg(0).strip_prefix(any));
+            let port =
+                ["[::]:", "*:", "0.0.0.0:"].iter().find_map(|any| one.arg(0).strip_prefix(any));
             port.unwrap_or(one.arg(0)).parse::<u16>().is_err()
         }
         "location" | "if" | "limit_except" => may_refuse(&one.block),

@@ -238,7 +238,7 @@ fn exposed(agent: &AgentStatus, ports: &[ExposedPort], instances: &[Instance]) -
         agent.node, port.instance
     );
     let fix = "close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`, or make it listen on 127.0.0.1 if no caller dials its address; if it is meant to be reachable, set public = true there; for a container, remove the label mesh.plaintext, or list the port in mesh.direct_ports";
-    let advice = "; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address";
+    let advice = "; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address; for a container, only remove the label mesh.plaintext";
     Some(Problem::new(text, fix).with_advice(advice))
 }
 

@@ -357,7 +357,7 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 
 × db-1: no connection, last seen 3m ago; if it still runs, it keeps its last config
 × db-1: the certificate of spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/db expired 2h ago
-× db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address
+× db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address; for a container, only remove the label mesh.plaintext
 3 problems";
         assert_eq!(golden(&health), want);
         assert!(!health.ok);

@@ -114,7 +114,8 @@ impl GapKind {
             Self::UnseenJob => "Jobs that may not have run yet, whose calls would be denied",
             Self::OutsideClient => "Clients outside the fleet, which keep connecting in plaintext",
             Self::Container => {
-                "Unattached containers, whose hosts may keep connecting in plaintext"
+                "Unattached containers, whose hosts may keep connecting in plaintext; \
+                 `mesh agent containers discover` there proposes their labels and rules"
             }
             Self::NeededAtBoot => "Ports that stay outside, because mounts or a boot may need them",
             Self::OtherPort => "Ports that stay as they are",

@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::accept::accept_callers;
 use super::instance_address::InstanceTarget;
+pub use super::neighbor::Neighbor;
+use super::neighbor::{self, NeighborChoice};
 use super::transparent::{TransparentShared, original_destination};
 use crate::attest::Caller;
 use crate::outbound::{
@@ -34,6 +36,8 @@ pub enum LocalAddress {
     ByHost,
     /// An address from Consul's API.
     Instance(Arc<InstanceTarget>),
+    /// The address of another container or a ClusterIP, which leads to the first usable of these.
+    Neighbors(Vec<Neighbor>),
     /// Another server of the agent, which takes the connection.
     Server(Box<dyn FnOnce(std::net::TcpStream) + Send>),
 }
@@ -59,6 +63,11 @@ pub struct ContainerListeners {
 impl ContainerListeners {
     pub(crate) fn new(workers: Arc<[Arc<Worker>]>, redirected: Arc<TransparentShared>) -> Self {
         Self { workers, redirected, next_worker: 0.into() }
+    }
+
+    /// Returns whether this process has stopped accepting connections.
+    pub fn is_closing(&self) -> bool {
+        self.workers[0].shared.closing.is_cancelled()
     }
 
     /// Serves `listener` for `caller`, until the proxy closes or the returned token is cancelled.
@@ -103,39 +112,40 @@ async fn open(
         let _late = timeout(worker.shared.limits.first_use, registered).await;
     }
     let caller = Caller::Service(service.clone());
-    let Some(address) = container.resolve(destination) else {
-        let network = Some(container.key().into());
-        return redirected.serve_caller(worker, stream, local, destination, caller, network).await;
-    };
-    match &address {
-        LocalAddress::Upstream(to) => local.registration.close.set_destination(to),
-        LocalAddress::Instance(to) => local.registration.close.set_destination(&to.service),
-        _ => {}
-    }
-    let seated = worker.seat_caller(&local, Some(service));
-    let source =
-        worker.count_if_rejected(seated.and_then(|()| worker.identity_of_caller(caller, None)));
-    let target = match address {
-        LocalAddress::Upstream(service) => service.into(),
-        LocalAddress::Instance(target) => {
-            Destination { instance: Some(target.clone()), ..target.service.clone().into() }
+    let choice = match container.resolve(destination) {
+        Some(LocalAddress::Upstream(service)) => Some(NeighborChoice::Mesh(service.into())),
+        Some(LocalAddress::Instance(target)) => {
+            let service = target.service.clone().into();
+            Some(NeighborChoice::Mesh(Destination { instance: Some(target), ..service }))
         }
-        LocalAddress::ByHost => {
-            let by_host = HttpTarget::by_host();
-            return ServeFuture(Box::pin(serve_http(
-                worker,
-                stream,
-                source,
-                by_host,
-                local.registration,
-            )));
+        Some(LocalAddress::Neighbors(all)) => {
+            let first = neighbor::choose(&worker, &all).await;
+            first.or(Some(NeighborChoice::Outside(destination)))
         }
-        LocalAddress::Server(serve) => {
+        Some(LocalAddress::ByHost) => None,
+        Some(LocalAddress::Server(serve)) => {
             if let Ok(stream) = stream.into_std() {
                 serve(stream);
             }
             return done();
         }
+        None => Some(NeighborChoice::Outside(destination)),
+    };
+    let target = match choice {
+        Some(NeighborChoice::Outside(address)) => {
+            let network = Some(container.key().into());
+            return redirected.serve_caller(worker, stream, local, address, caller, network).await;
+        }
+        Some(NeighborChoice::Mesh(target)) => Some(target),
+        None => None,
+    };
+    target.iter().for_each(|target| local.registration.close.set_destination(&target.service));
+    let seated = worker.seat_caller(&local, Some(service));
+    let source =
+        worker.count_if_rejected(seated.and_then(|()| worker.identity_of_caller(caller, None)));
+    let Some(target) = target else {
+        let (by_host, registration) = (HttpTarget::by_host(), local.registration);
+        return ServeFuture(Box::pin(serve_http(worker, stream, source, by_host, registration)));
     };
     serve_target(worker, stream, source, target, local.registration).await
 }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::http_proxy::{self, ProxiedHost};
 use super::normalized::NormalizedRequest;
 use super::recorder::OutboundRecorder;
+use super::redirect_watch::is_usable;
 use super::request_info::RequestInfo;
 use super::retry::{ClientContext, OutboundRequest, RetryableBody};
 use super::route_actions::ActionOutcome;
@@ -346,6 +347,12 @@ impl<'a, 's> Exchange<'a, 's> {
         let mut found = worker.wait_for_routes(service).await?;
         let instance = match target_mode {
             TargetMode::Instance(target) if local.path.is_some() => Some(Arc::clone(target)),
+            // Other instances serve a neighbor's client until it has reconnected.
+            TargetMode::Instance(target) if local.redirect.is_some() => worker
+                .shared
+                .config
+                .read(|config| is_usable(config, target))
+                .then(|| target.clone()),
             TargetMode::Instance(target) => target.follow_failover(worker, source),
             TargetMode::Fixed(_) | TargetMode::ByHost | TargetMode::Intercepted(_) => None,
         };

@@ -41,6 +41,8 @@ pub(crate) struct Destination {
     pub(crate) source_port: SourcePort,
     /// Whether an intercepted client has begun to send HTTP/1 requests to that host.
     pub(crate) is_plain_http: bool,
+    /// Whether a container has dialed `instance` at its address, which ends with the instance.
+    pub(crate) is_neighbor: bool,
 }
 
 impl From<ServiceName> for Destination {
@@ -54,6 +56,7 @@ impl From<ServiceName> for Destination {
             address: None,
             source_port: SourcePort::default(),
             is_plain_http: false,
+            is_neighbor: false,
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
+use mesh_core::resource::Endpoint;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -34,20 +35,33 @@ impl RedirectWatch {
     pub(super) fn start(
         worker: &Worker, caller: Option<ServiceName>, target: &Arc<InstanceTarget>, dialed: IpAddr,
     ) -> Option<Box<Self>> {
-        let (store, target) = (Arc::clone(&worker.shared.config), Arc::clone(target));
-        let mut changed = store.changed();
-        if !store.read(|config| is_redirected(config, &target, dialed)) {
+        let target = Arc::clone(target);
+        if !worker.shared.config.read(|config| is_redirected(config, &target, dialed)) {
             return None;
         }
-        let closing = worker.shared.closing.child_token();
-        let close_idle = worker.shared.close_idle.child_token();
-        let watch = Box::new(Self { closing: closing.clone(), close_idle: close_idle.clone() });
         let is_carried = move |config: &ProxyConfig| {
             is_redirected(config, &target, dialed)
                 && !config.local.is_leaving()
                 && !config.local.paused.contains(&target.service)
                 && !caller.as_ref().is_some_and(|caller| config.local.is_withdrawn(caller))
         };
+        Some(Self::until(worker, is_carried))
+    }
+
+    /// Watches a container's connection to the address of the container `target`.
+    pub(super) fn of_neighbor(worker: &Worker, target: &Arc<InstanceTarget>) -> Box<Self> {
+        let target = Arc::clone(target);
+        Self::until(worker, move |config| is_usable(config, &target))
+    }
+
+    fn until(
+        worker: &Worker, is_carried: impl Fn(&ProxyConfig) -> bool + Send + Sync + 'static,
+    ) -> Box<Self> {
+        let store = Arc::clone(&worker.shared.config);
+        let mut changed = store.changed();
+        let closing = worker.shared.closing.child_token();
+        let close_idle = worker.shared.close_idle.child_token();
+        let watch = Box::new(Self { closing: closing.clone(), close_idle: close_idle.clone() });
         let follow = close_idle.clone().run_until_cancelled_owned(async move {
             while store.read(&is_carried) && changed.changed().await.is_ok() {}
             sleep(FIREWALL_WAIT).await;
@@ -56,7 +70,7 @@ impl RedirectWatch {
             close_idle.cancel();
         });
         worker.spawn(async move { _ = follow.await });
-        Some(watch)
+        watch
     }
 }
 
@@ -66,16 +80,20 @@ impl Drop for RedirectWatch {
     }
 }
 
+/// Returns whether `target` takes new requests.
+pub(super) fn is_usable(config: &ProxyConfig, target: &InstanceTarget) -> bool {
+    endpoint(config, target).is_some_and(|endpoint| endpoint.state.usable())
+}
+
 fn is_redirected(config: &ProxyConfig, target: &InstanceTarget, dialed: IpAddr) -> bool {
-    let InstanceTarget { service, node, instance } = target;
     // A replaced process no longer updates the confirmed addresses.
-    let is_registered = config.snapshot.endpoints.get(service).is_some_and(|all| {
-        let found = all.endpoints.binary_search_by_key(&(node, instance), |endpoint| {
-            (&endpoint.node, &endpoint.instance)
-        });
-        found.is_ok()
-    });
-    is_registered
-        && config.service(service).is_redirected()
-        && config.local.confirmed.get(service).is_some_and(|all| all.contains(&dialed))
+    endpoint(config, target).is_some()
+        && config.service(&target.service).is_redirected()
+        && config.local.confirmed.get(&target.service).is_some_and(|all| all.contains(&dialed))
+}
+
+fn endpoint<'a>(config: &'a ProxyConfig, target: &InstanceTarget) -> Option<&'a Endpoint> {
+    let all = &config.snapshot.endpoints.get(&target.service)?.endpoints;
+    let key = (&target.node, &target.instance);
+    all.get(all.binary_search_by_key(&key, |endpoint| (&endpoint.node, &endpoint.instance)).ok()?)
 }

@@ -84,8 +84,13 @@ impl NamePorts {
             let Some(current) = current(service) else { continue };
             for (port, usage) in ports {
                 let fix = || {
+                    let http = match *port {
+                        80 => format!("set protocol = \"http\" if {service} speaks HTTP, or "),
+                        _ => String::new(),
+                    };
                     format!(
-                        "add {port} to `ports` in [service.{service}], or give its callers another port"
+                        "{http}add {port} to `ports` in [service.{service}], or give its callers \
+                         another port"
                     )
                 };
                 match usage {

@@ -165,7 +165,8 @@ format!("check that this host has the address, and that `ss -ltnp 'sport = :{por
             "{instance} is reachable at {address} without the agent, so no rule protects it"
         );
         let fix = "set plaintext = \"strict\", declare it with public = true, or make it listen on \
-                   127.0.0.1 if no caller dials its address";
+                   127.0.0.1 if no caller dials its address; for a container, only remove the \
+                   label mesh.plaintext";
         findings.fail("exposed ports", found, fix);
     }
 }

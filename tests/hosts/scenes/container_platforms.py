@@ -1,0 +1,225 @@
+"""Containers keep what Docker gives them: names, order and health, whatever happens to them."""
+
+import json
+import os
+import random
+
+from fleet import SHORT, Fleet, eventually, expect
+
+from scenes.container_host import ContainerHost, container_hosts, url
+from scenes.orchestrators import link
+
+GRANT = "/etc/mesh/containers.d/docker.toml"
+DAEMON = "/etc/docker/daemon.json"
+COMPOSE = """
+services:
+  db:
+    image: box
+    command: [sh, -c, "httpd -p 5433 -h /www; exec /serve 5432"]
+    healthcheck: { test: [CMD, "true"], interval: 10m }
+  app:
+    image: box
+    deploy: { replicas: 2 }
+    depends_on: [db]
+  front:
+    image: box
+    ports: ["8088:8080"]
+"""
+JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
+LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
+
+
+def compose(fleet: Fleet) -> None:
+    """An ordinary Compose file joins one service at a time, and keeps its names and its order."""
+    with container_hosts(fleet, "dock", "other") as (host, other):
+        host.start_engine("docker")
+        link(host, "docker-compose", "5.5.1", "docker-compose")
+        host.write("/root/shop/compose.yaml", COMPOSE)
+        host.sh("cd shop; docker-compose up -d")
+        joining(host)
+        closing(host)
+        health(host)
+        managed_file(host)
+        shutdown(other)
+
+
+def get(host: ContainerHost, container: str, target: str) -> str:
+    return host.attempt(f"docker exec {container} timeout 10 wget -qO- {target}")
+
+
+def gets(host: ContainerHost, container: str, target: str, want: str) -> None:
+    def look() -> bool:
+        got = get(host, container, target)
+        expect(got == want, f"got {got!r}")
+        return True
+
+    eventually(f"{container} gets {want!r} from {target}", 20, look)
+
+
+def stack_works(host: ContainerHost) -> None:
+    gets(host, "shop-front-1", "app:8080/health", "ok")
+    for port in (5432, 5433):
+        gets(host, "shop-app-1", f"db:{port}/health", "ok")
+    eventually("the published port", 20, lambda: host.sh("curl -s 127.0.0.1:8088/health") == "ok")
+
+
+def joining(host: ContainerHost) -> None:
+    stack_works(host)
+    host.sh("cd shop; mesh agent containers discover docker --for 1s --out proposal")
+    rules = host.sh("cat shop/proposal/policy.toml")
+    want = '[[allow.app]]\nfrom = ["front"]\n\n[[allow.db]]\nfrom = ["app"]'
+    expect(rules == want, f"it proposes {rules}")
+    host.sh("mesh agent containers install docker")
+    more = "\n[service.app]\nprotocol = 'http'\n[[allow.app]]\nfrom = ['job']\n"
+    host.write("/root/policy.toml", f"{host.sh('cat policy.toml')}\n{rules}{more}")
+    host.sh("mesh apply policy.toml")
+    for service in ("app", "db", "front"):
+        host.sh(f"cd shop; {JOINING} up -d --no-deps {service}")
+        stack_works(host)
+    gets(host, "shop-front-1", "app:8080/cgi-bin/hop", "front")
+    host.reports("app has the label mesh.plaintext without a grant")
+    host.sh("docker run -d --name outsider --network shop_default box")
+    gets(host, "outsider", "db:5432/health", "ok")
+    client = f"{host.address_of('outsider')} "
+    adoption = "mesh status --adoption"
+    eventually("the plaintext client is listed", 40, lambda: client in host.attempt(adoption))
+
+
+def closing(host: ContainerHost) -> None:
+    host.write(GRANT, 'services = ["*"]\nallow_plaintext = ["front"]\n')
+    host.reports("mesh.plaintext needs db in the list allow_plaintext")
+    eventually("db is closed", 10, lambda: "refused" in get(host, "outsider", "db:5432/health"))
+    host.sh(f"cd shop; sed -i /mesh.plaintext/d proposal/compose.shop.yaml; {JOINING} up -d")
+    stack_works(host)
+    host.is_well()
+    expect(get(host, "shop-front-1", "db:5432/health") != "ok", "front reaches db without a rule")
+    expect("403" in get(host, "shop-db-1", "app:8080/health"), "db reaches app without a rule")
+    with host.under_load("docker", "app:8080", "--network shop_default"):
+        host.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
+    for _ in range(3):
+        expect("refused" in get(host, "outsider", "db:5432/health"), "db is open")
+    host.reports(f"of db refuses {host.address_of('outsider')}, which connects to its port 5432")
+    client, denied = host.address_of("outsider"), "mesh traffic denied"
+    eventually("the refusals are listed", 30, lambda: client in host.attempt(denied))
+
+    pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-db-1")
+    host.sh(f"nsenter -t {pid} -n nft flush table inet mesh_container")
+    host.sh(f"nsenter -t {pid} -n nft delete table inet mesh_container")
+    eventually("db is closed again", 20, lambda: "refused" in get(host, "outsider", "db:5432"))
+
+
+def health(host: ContainerHost) -> None:
+    """db's health check never runs. A port that is down refuses, as scripts that wait expect."""
+    host.sh("docker restart shop-db-1")
+    gets(host, "shop-app-1", "db:5432/health", "ok")
+    host.sh(f"cd shop; {JOINING} run -d --no-deps --name once app")
+    gets(host, "once", "db:5432/health", "ok")
+    host.healthy("app", 2)
+    labels = "-l mesh.service=db -l mesh.port=5432 --network shop_default"
+    host.sh(f"docker run -d --name late {labels} box sleep 9999")
+    expect("refused" in get(host, "shop-app-1", "late:5432"), "a port that is down accepts")
+    host.sh("docker network create back; docker network connect back late")
+    second = host.sh("docker inspect -f '{{.NetworkSettings.Networks.back.IPAddress}}' late")
+    host.sh(f"docker exec late httpd -p {second}:5432 -h /www")
+    gets(host, "shop-app-1", f"{second}:5432/health", "ok")
+    host.sh("docker rm -f late once")
+
+
+def managed_file(host: ContainerHost) -> None:
+    host.sh("docker run -d --name plain --restart always box")
+    host.write(DAEMON, '{ "storage-driver": "vfs" }\n')
+    host.reports("daemon.json has lost the mesh's runtime")
+    host.sh("systemctl restart docker; docker start plain; cd shop; docker-compose start")
+    stack_works(host)
+    host.reports("which was put back")
+    host.sh("mesh agent containers install docker")
+    eventually("the warning ends", 20, lambda: "daemon.json" not in host.attempt("mesh status"))
+
+
+def shutdown(host: ContainerHost) -> None:
+    for engine in ("docker", "podman"):
+        host.start_engine(engine)
+        host.sh(f"mesh agent containers install {engine}")
+        script = LAST_CALL.replace("NAME", engine).replace("URL", url("ledger"))
+        run = f'{engine} run --name last -l mesh.service=job -v /srv:/out box sh -c "{script}"'
+        if engine == "docker":
+            host.sh(run.replace("run", "run -d", 1))
+        else:
+            # Like a unit of Quadlet, it is ordered against nothing of the mesh.
+            unit = f"[Service]\nExecStart={run}\nExecStop=podman stop last\nDelegate=yes\n"
+            host.write("/etc/systemd/system/last.service", unit.replace(" run", " run --cgroups=split"))
+            host.sh("systemctl start last")
+        call = f"{engine} exec last wget -qO- {url('ledger')}"
+        eventually(f"{engine} calls", 20, lambda call=call: host.sh(call) == "job")
+    host.lab.lab("stop", host.name)
+    host.lab.lab("start", host.name)
+    last = [host.attempt(f"cat /srv/{engine}") for engine in ("docker", "podman")]
+    expect(last == ["job", "job"], f"the calls during the shutdown gave {last}")
+
+
+def container_churn(fleet: Fleet) -> None:
+    """After random changes and restarts, each labeled container is attached, and no other is."""
+    seed = int(os.environ.get("MESH_TESTS_SEED", "1"))
+    print(f"    MESH_TESTS_SEED={seed}", flush=True)
+    choices = random.Random(seed)
+    with container_hosts(fleet, "dock") as (host,):
+        host.start_engine("docker")
+        host.sh("mesh agent containers install docker")
+        names = [f"{kind}-{number}" for kind in ("orders", "plain") for number in range(3)]
+        host.serve("docker", "web", "web", "--restart always")
+        host.sh("docker run -d --name outsider --restart always box")
+        for name in names:
+            host.sh(rebuild(name))
+        for _ in range(2 if SHORT else 10):
+            for _ in range(15):
+                host.sh(choices.choice(changes(choices.choice(names))))
+            all_are_where_they_belong(host, names)
+        host.is_well()
+
+
+def rebuild(name: str) -> str:
+    labels = "-l mesh.service=orders -l mesh.port=8080" if name.startswith("orders") else ""
+    image = f"docker import -m $RANDOM -c 'CMD [\"/serve\"]' /srv/box.tar {name}"
+    run = f"docker run -d --name {name} --restart unless-stopped {labels} {name}"
+    return f"docker rm -f {name} 2>/dev/null; {image}; {run}"
+
+
+def changes(name: str) -> list[str]:
+    """Each leaves a container of that name, and must succeed as it would without the mesh."""
+    resume = f"docker unpause {name} 2>/dev/null || true"
+    return [
+        f"{resume}; docker stop -t 1 {name}",
+        f"{resume}; docker start {name}",
+        f"{resume}; docker restart -t 1 {name}",
+        f"docker pause {name} 2>/dev/null || true",
+        f"docker rename {name} moved; docker rename moved {name}",
+        f"{resume}; docker stop -t 1 {name}; docker rmi -f {name} || true; docker start {name}",
+        rebuild(name),
+        "systemctl reset-failed docker; systemctl restart docker",
+        "systemctl restart mesh-containers",
+        "systemctl kill -s KILL mesh-containers || true",
+        "systemctl restart mesh-agent",
+        "systemctl reload mesh-agent",
+    ]
+
+
+def all_are_where_they_belong(host: ContainerHost, names: list[str]) -> None:
+    def having(status: str) -> list[str]:
+        found = host.sh(f"docker ps -f status={status} --format '{{{{.Names}}}}'").split()
+        return [name for name in names if name in found]
+
+    running, paused = having("running"), having("paused")
+    labeled = [name for name in running if name.startswith("orders")]
+    frozen = [name for name in paused if name.startswith("orders")]
+    host.healthy("orders", len(labeled), critical=len(frozen))
+    listed = json.loads(host.sh("mesh agent containers list -o json"))
+    attached = {one["name"] for one in listed if one["state"] == "attached"}
+    expect(attached == {"web", *labeled, *frozen}, f"of {running}, attached are {attached}")
+    for name in running:
+        target = f"{host.address_of(name)}:8080"
+        gets(host, "web", f"{target}/cgi-bin/hop", "web" if name in labeled else "")
+        pid = host.sh(f"docker inspect -f '{{{{.State.Pid}}}}' {name}")
+        tables = host.sh(f"nsenter -t {pid} -n nft list tables")
+        expect(("mesh" in tables) == (name in labeled), f"{name} has the tables {tables!r}")
+        if name not in labeled:
+            gets(host, "outsider", f"{target}/health", "ok")
