@@ -82,9 +82,9 @@ fn rejections() -> [String; 2] {
     [format!("{SYN} reject with tcp reset"), "meta l4proto udp ct state new reject".to_owned()]
 }
 
-/// Returns a script that lists a container's counts of direct connections.
-pub(super) fn counts_query() -> String {
-    format!("list set {TABLE} direct4\nlist set {TABLE} direct6\n")
+/// Returns the command that lists a container's counts of direct connections over an IP `version`.
+pub(super) fn counts_query(version: u8) -> String {
+    format!("list set {TABLE} direct{version}")
 }
 
 /// Returns a script that changes the redirected addresses of a container from `old` to `new`.

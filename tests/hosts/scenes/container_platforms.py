@@ -103,7 +103,6 @@ def closing(host: ContainerHost) -> None:
     eventually("the refusals are listed", 30, lambda: client in host.attempt(denied))
 
     pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-db-1")
-    host.sh(f"nsenter -t {pid} -n nft flush table inet mesh_container")
     host.sh(f"nsenter -t {pid} -n nft delete table inet mesh_container")
     eventually("db is closed again", 20, lambda: "refused" in get(host, "outsider", "db:5432"))
 
@@ -179,9 +178,9 @@ def container_churn(fleet: Fleet) -> None:
 
 def rebuild(name: str) -> str:
     labels = "-l mesh.service=orders -l mesh.port=8080" if name.startswith("orders") else ""
-    image = f"docker import -m $RANDOM -c 'CMD [\"/serve\"]' /srv/box.tar {name}"
+    image = f"docker import -m $$ -c 'CMD [\"/serve\"]' /srv/box.tar {name}"
     run = f"docker run -d --name {name} --restart unless-stopped {labels} {name}"
-    return f"docker rm -f {name} 2>/dev/null; {image}; {run}"
+    return f"docker rm -f {name} || true; {image}; {run}"
 
 
 def changes(name: str) -> list[str]:

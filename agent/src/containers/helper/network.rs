@@ -140,18 +140,13 @@ impl Network {
 
     /// Runs the nftables `script` inside.
     pub(super) async fn load(&self, script: &str) -> Result<(), String> {
-        self.run_nft(&[], script).await.map(drop)
+        self.run_nft(&["-f", "-"], script).await.map(drop)
     }
 
-    /// Like `load`, with further `options`. Returns the output.
+    /// Runs nft inside, with `script` as its input. Returns the output.
     pub(super) async fn run_nft(&self, options: &[&str], script: &str) -> Result<Vec<u8>, String> {
         let mut command = Command::new("nft");
-        command
-            .args(options)
-            .args(["-f", "-"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = self.inside(|| command.kill_on_drop(true).spawn());
         let mut child =
             child.map_err(|error| format!("cannot run nft: {error}; install nftables"))?;

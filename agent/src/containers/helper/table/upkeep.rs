@@ -1,6 +1,7 @@
 //! The helper's regular work, which repairs whatever it has missed or another program has removed.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,14 +107,26 @@ impl ContainerTable {
     }
 
     async fn read_counts(&self, key: &str) -> Option<Vec<DirectCount>> {
-        let listed = self.network(key).ok()?.run_nft(&["-j"], &rules::counts_query()).await;
-        if let Err(error) = &listed {
-            let mut state = self.lock();
-            let entry = state.entries.get_mut(key)?;
-            tracing::warn!("loading the rules of {} again: {error}", entry.record.listed.container);
-            (entry.script, entry.record.listed.direct) = (String::new(), None);
+        let (network, mut output) = (self.network(key).ok()?, Vec::new());
+        let has_ipv6 =
+            self.lock().entries.get(key)?.record.listed.addresses().iter().any(IpAddr::is_ipv6);
+        // nftables 1.0.6 lists only one set at a time.
+        for version in [4].into_iter().chain(has_ipv6.then_some(6)) {
+            match network.run_nft(&["-j", &rules::counts_query(version)], "").await {
+                Ok(listed) => output.extend(listed),
+                Err(error) => {
+                    let mut state = self.lock();
+                    let Entry { script, record, .. } = state.entries.get_mut(key)?;
+                    tracing::warn!(
+                        "loading the rules of {} again: {error}",
+                        record.listed.container
+                    );
+                    (*script, record.listed.direct) = (String::new(), None);
+                    return None;
+                }
+            }
         }
-        Some(direct::parse_counts(&listed.ok()?))
+        Some(direct::parse_counts(&output))
     }
 
     /// Returns why the container `id` is not in the mesh, if it is not.
