@@ -45,6 +45,7 @@ const CLIENT_VALUES: [(&str, &str); 9] = [
 /// What the locations of one site share.
 pub(super) struct Forwarder<'a> {
     pub(super) site: &'a str,
+    pub(super) has_tls: bool,
     /// By the address in `proxy_pass`, the service that is there. All sites share them.
     pub(super) services: &'a mut BTreeMap<String, String>,
     pub(super) client_headers: BTreeMap<String, &'static str>,
@@ -132,7 +133,9 @@ impl Forwarder<'_> {
                 ("x-forwarded-ssl", _) => drop(self.client_headers.insert(name, "ssl")),
                 ("x-forwarded-port", _) => drop(self.client_headers.insert(name, "port")),
                 (_, Some((_, attribute))) if !name.contains('_') => {
-                    self.client_headers.insert(name, attribute);
+                    if *self.client_headers.entry(name).or_insert(attribute) != *attribute {
+                        return Err(Gap::new(header, "a site has one value for this header"));
+                    }
                 }
                 _ if name.contains('_') => return Err(Gap::new(header, "policy cannot name it")),
                 _ if name.parse::<FieldName>().is_err() => {

@@ -213,8 +213,7 @@ impl<'a> Location<'a> {
             routes.push(refusal.checked(limit)?);
         }
         for directive in self.scope.own(&rewrites::NAMES) {
-            let Some(mut route) =
-                rewrites::translate(directive, base, &self.paths, forwarder.notes)?
+            let Some(mut route) = rewrites::translate(directive, base, &self.paths, forwarder)?
             else {
                 continue;
             };

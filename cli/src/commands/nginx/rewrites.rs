@@ -4,7 +4,8 @@ use mesh_core::policy::{FieldName, Pattern};
 use serde_json::{Value, json};
 
 use super::config::Directive;
-use super::notes::{Gap, Notes};
+use super::forwarding::Forwarder;
+use super::notes::Gap;
 use super::patterns::{self, Paths, not_starting_with};
 use super::route::Route;
 
@@ -13,9 +14,9 @@ pub(super) const NAMES: [&str; 3] = ["return", "rewrite", "if"];
 /// Returns the route for `directive` among the requests of `base`, which has `paths`. A route
 /// without a response is yet to be forwarded.
 pub(super) fn translate(
-    directive: &Directive, base: &Route, paths: &Paths, notes: &mut Notes,
+    directive: &Directive, base: &Route, paths: &Paths, forwarder: &mut Forwarder<'_>,
 ) -> Result<Option<Route>, Gap> {
-    let gap = |why: &str| Gap::new(directive, why);
+    let (gap, notes) = (|why: &str| Gap::new(directive, why), &mut *forwarder.notes);
     let route = match (directive.name.as_str(), &directive.block[..]) {
         ("return", _) => respond(directive, base).ok_or_else(|| gap("it has other variables"))?,
         ("rewrite", _) => rewrite(directive, base, paths).ok_or_else(|| {
@@ -23,13 +24,17 @@ pub(super) fn translate(
         })?,
         (_, [.., last]) if last.name == "return" => {
             let words = condition(directive);
-            let is_scheme =
-                matches!(words.first(), Some(&("$scheme" | "$https" | "$ssl_protocol")));
-            if is_scheme && last.arg(1).starts_with("https://") {
-                notes.differs(directive, "a site with tls or require_https redirects by itself");
-                return Ok(None);
-            }
-            let narrowed = narrow(base, &words).ok_or_else(|| gap("routes lack this condition"))?;
+            let narrowed = match holds_without_tls(&words) {
+                // A site has only one scheme, so the condition holds always or never.
+                Some(holds) if holds != forwarder.has_tls => base.clone(),
+                Some(holds) => {
+                    if holds {
+                        notes.differs(directive, "a site with tls redirects to HTTPS by itself");
+                    }
+                    return Ok(None);
+                }
+                None => narrow(base, &words).ok_or_else(|| gap("routes lack this condition"))?,
+            };
             respond(last, &narrowed).ok_or_else(|| gap("its `return` has other variables"))?
         }
         (_, inner)
@@ -124,6 +129,22 @@ fn condition(directive: &Directive) -> Vec<&str> {
     let start = usize::from(words.first() == Some(&""));
     let end = words.len() - usize::from(words.len() > start && words.last() == Some(&""));
     words.drain(start..end).collect()
+}
+
+/// Returns whether a condition on the scheme holds for HTTP, and so not for HTTPS.
+fn holds_without_tls(words: &[&str]) -> Option<bool> {
+    match *words {
+        ["$https" | "$ssl_protocol"] => Some(false),
+        [variable, operator @ ("=" | "!="), value] => {
+            let names_http = match (variable, value) {
+                ("$scheme", "http") | ("$https" | "$ssl_protocol", "") => true,
+                ("$scheme", "https") | ("$https", "on") => false,
+                _ => return None,
+            };
+            Some(names_http == (operator == "="))
+        }
+        _ => None,
+    }
 }
 
 /// Returns `base` for the requests that meet a condition on the method or on a header.

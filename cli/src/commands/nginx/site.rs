@@ -87,6 +87,7 @@ impl Import<'_> {
         keys["basic_auth"] = passwords.settings;
         let mut forwarder = Forwarder {
             site: &name,
+            has_tls: has_tls(server),
             services: &mut self.services,
             client_headers: BTreeMap::new(),
             site_keys: body_keys(&scope),
@@ -227,7 +228,7 @@ fn own_routes(
 ) -> (Vec<Route>, bool) {
     let (mut routes, paths) = (Vec::new(), Paths::Prefix("/".to_owned()));
     for directive in scope.own(&rewrites::NAMES) {
-        let translated = rewrites::translate(directive, everything, &paths, forwarder.notes);
+        let translated = rewrites::translate(directive, everything, &paths, forwarder);
         let Some(route) = translated.transpose() else { continue };
         let route = route.and_then(|mut route| {
             forwarder.add_headers(&mut route, scope);

@@ -2,7 +2,7 @@
 
 use mesh_core::policy::ClientRequest;
 use mesh_core::resource::is_forwarding_header;
-use mesh_http::message::{Fields, alias_of, hyphenated, name};
+use mesh_http::message::{Fields, alias_of, name};
 use mesh_telemetry::trace::IdGenerator;
 
 use crate::state::model::Site;
@@ -38,11 +38,19 @@ pub(super) fn from_client(fields: &mut Fields, client: &str, scheme: &str, autho
 /// Sets the `client_headers` of a site, in place of any spelling that the client has sent.
 pub(super) fn describe_client(fields: &mut Fields, site: &Site, request: ClientRequest<'_>) {
     for (name, attribute) in &site.client_headers {
-        fields.retain(|sent, _| *hyphenated(sent) != *name.as_bytes());
+        remove_spellings(fields, name.as_bytes());
         if let Some(value) = attribute.of(request) {
             append(fields, name, value.as_bytes());
         }
     }
+}
+
+fn remove_spellings(fields: &mut Fields, name: &[u8]) {
+    let alias = alias_of(name);
+    let own = alias.as_deref().unwrap_or(name);
+    fields.retain(|sent, _| {
+        sent.len() != own.len() || alias_of(sent).as_deref().unwrap_or(sent) != own
+    });
 }
 
 /// Gives the request an ID, unless it has one that is safe in any log and page.
@@ -91,6 +99,14 @@ mod tests {
     fn lines(fields: &Fields) -> Vec<String> {
         let line = |(name, value)| format!("{name}: {}", String::from_utf8_lossy(value));
         fields.pairs().map(line).collect()
+    }
+
+    #[test]
+    fn no_punctuation_hides_a_client_header() {
+        let names = ["remote-user", "remote_user", "remote.user", "remote~user", "remote1user"];
+        let mut fields = names.map(|name| (name, "a")).into_iter().collect();
+        remove_spellings(&mut fields, b"remote-user");
+        assert_eq!(lines(&fields), ["remote1user: a"]);
     }
 
     #[test]
