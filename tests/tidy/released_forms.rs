@@ -59,6 +59,7 @@ fn no_code_branches_on_the_text_of_a_message() {
     ];
     // These read what other programs and libraries say only as text.
     let foreign = [
+        "agent/src/containers/proc_net.rs",
         "agent/src/host_addresses.rs",
         "cli/src/args/help.rs",
         "cli/src/commands/doctor/collect.rs",

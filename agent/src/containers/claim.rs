@@ -85,8 +85,8 @@ impl Claim {
         }
     }
 
-    /// Returns whether an attached neighbor that dials `port` goes through the mesh. At an open port
-    /// such a call works without a rule, so that is the container's choice.
+    /// Returns whether an attached neighbor that dials `port` goes through the mesh. At an open
+    /// port such a call works without a rule, so that is the container's choice.
     pub(super) fn carries(&self, port: u16) -> bool {
         let InstanceDefinition { file, options } = &self.instance;
         let is_closed = !self.is_open && !options.direct_ports.contains(&port);

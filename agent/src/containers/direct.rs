@@ -52,7 +52,7 @@ impl<'a> DirectClients<'a> {
         })
     }
 
-    /// Returns the connections since the listing `before`, by client: the refused ones or the others.
+    /// Returns the refused or the admitted connections since the listing `before`, by client.
     pub(super) fn since(&self, before: &Listing, refused: bool) -> BTreeMap<IpAddr, u64> {
         let earlier = before.containers.iter().find(|it| it.key == self.listed.key);
         let earlier = earlier.and_then(|it| it.direct.as_deref()).unwrap_or_default();
@@ -87,15 +87,16 @@ impl<'a> DirectClients<'a> {
         let client = client.map_or_else(|| from.to_string(), |it| it.container.to_string());
         let service = &self.claim.instance.file.service;
         let message = format!(
-            "{container} of {service} refuses {client}, which connects to its {protocol}port {port} \
-             without the mesh"
+            "{container} of {service} refuses {client}, which connects to its {protocol}port \
+             {port} without the mesh"
         );
         let warning =
             Condition::warning("container_refused", Some(service.clone()), message, fix.into());
         Some(warning.about(self.listed.name()))
     }
 
-    /// Leaves out attached clients that found a container down. A pod's address is always redirected.
+    /// Leaves out attached clients that found a container down. A pod's address is always
+    /// redirected.
     fn counted(&self) -> impl Iterator<Item = &'a DirectCount> {
         let refuses_while_down = self.listed.platform() != ContainerPlatform::Kubernetes;
         self.counts.iter().filter(move |it| {

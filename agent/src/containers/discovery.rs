@@ -120,7 +120,8 @@ impl Running {
         own.0 == other.0 && all.split(',').any(|it| it.split(':').next() == Some(other.1))
     }
 
-    /// Its ports stay open, so that services can join one at a time. The main port is a `called` one.
+    /// Its ports stay open, so that services can join one at a time. The main port is a
+    /// `called` one.
     fn proposed_labels(&self, service: &ServiceName, called: Option<u16>) -> Map<String, Value> {
         let list =
             |ports: BTreeSet<&u16>| Vec::from_iter(ports.iter().map(ToString::to_string)).join(",");

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use http::StatusCode;
 use mesh_core::catalog::ContainerPlatform;
 use mesh_net::registry_client::{RegistryClient, RegistryError, RegistryResponse};
 use mesh_net::telemetry::Chain;
-use reqwest::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;

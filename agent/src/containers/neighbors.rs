@@ -47,7 +47,7 @@ pub(super) struct Member {
 }
 
 impl Backend {
-    /// Returns `address` of the container that has `claim`, and whose instance is called `instance`.
+    /// Returns `address` of the container that has `claim` and the instance `instance`.
     pub(super) fn of(address: SocketAddr, claim: &Claim, instance: &str) -> Self {
         let file = &claim.instance.file;
         let member = claim.carries(address.port()).then(|| Member {
@@ -119,7 +119,7 @@ impl Directory {
         (Neighbors { digest, redirected, cluster }, all.next().is_none())
     }
 
-    /// Returns where the container `caller` may be sent at `address`, in an order that `random` picks.
+    /// Returns where the container `caller` may be sent at `address`. `random` picks the order.
     pub(super) fn resolve(
         &self, address: SocketAddr, caller: &str, random: u32,
     ) -> Option<Vec<Neighbor>> {

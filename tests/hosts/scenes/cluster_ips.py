@@ -127,7 +127,10 @@ def deploy(
     service = {"clusterIP": address, "selector": labels, "ports": ports}
     items = [
         {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
-        for version, kind, spec in (("apps/v1", "Deployment", deployment), ("v1", "Service", service))
+        for version, kind, spec in (
+            ("apps/v1", "Deployment", deployment),
+            ("v1", "Service", service),
+        )
     ]
     kube.write("/root/app.json", json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
     kube.sh(f"kubectl apply -f app.json; kubectl rollout status deploy/{name}", 200)

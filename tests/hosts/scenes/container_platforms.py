@@ -146,7 +146,9 @@ def shutdown(host: ContainerHost) -> None:
         else:
             # Like a unit of Quadlet, it is ordered against nothing of the mesh.
             unit = f"[Service]\nExecStart={run}\nExecStop=podman stop last\nDelegate=yes\n"
-            host.write("/etc/systemd/system/last.service", unit.replace(" run", " run --cgroups=split"))
+            host.write(
+                "/etc/systemd/system/last.service", unit.replace(" run", " run --cgroups=split")
+            )
             host.sh("systemctl start last")
         call = f"{engine} exec last wget -qO- {url('ledger')}"
         eventually(f"{engine} calls", 20, lambda call=call: host.sh(call) == "job")

@@ -54,8 +54,8 @@ pub(super) enum Repair {
     CheckImage,
 }
 
-/// Returns what must be done, in order, for `record` to describe `observed`. Health comes before the
-/// image, so that no failure of that check keeps requests away.
+/// Returns what must be done, in order, for `record` to describe `observed`. Health comes before
+/// the image, so that no failure of that check keeps requests away.
 pub(super) fn repairs(observed: &Observed, record: Option<&Record>) -> Vec<Repair> {
     let is_same_run = |record: &&Record| {
         (record.inode, &record.listed.container.network)
@@ -72,8 +72,8 @@ pub(super) fn repairs(observed: &Observed, record: Option<&Record>) -> Vec<Repai
 
 impl Record {
     pub(super) fn new(container: Container, inode: u64, is_hooked: bool) -> Self {
-        // A restarted container has another namespace. That of an entry stays open, so its number is
-        // not reused.
+        // A restarted container has another namespace. That of an entry stays open, so its number
+        // is not reused.
         let listed =
             ListedContainer::new(format!("{}.{inode}", container.id), container, is_hooked);
         Self { listed, inode, image_fault: None, image_error: None, proof: new_proof() }
@@ -201,7 +201,8 @@ mod tests {
             let record = record.unwrap();
             prop_assert_eq!(record.image_refusal().is_some(), has_labeled_image);
             let ListedContainer { unready, interfaces, .. } = record.listed;
-            prop_assert_eq!((record.inode, unready, Some(interfaces)), (now.inode, now.unready, now.interfaces));
+            prop_assert_eq!((record.inode, unready), (now.inode, now.unready));
+            prop_assert_eq!(Some(interfaces), now.interfaces);
         }
     }
 }

@@ -208,7 +208,8 @@ mod tests {
             },
             "status": {
                 "podIPs": [{ "ip": format!("10.0.0.{number}") }],
-                "conditions": (!has("unready")).then(|| json!([{ "type": "Ready", "status": "True" }])),
+                "conditions": (!has("unready"))
+                    .then(|| json!([{ "type": "Ready", "status": "True" }])),
             },
         });
         ClusterPod::describe(&pod).unwrap()

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use http::StatusCode;
 use mesh_net::registry_client::{RegistryClient, RegistryError, WATCH_SECONDS};
 use mesh_net::telemetry::Chain;
-use reqwest::StatusCode;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::watch;

@@ -16,8 +16,8 @@ use crate::util::time::parse_duration;
 /// Propose labels and rules for the running containers of Docker or Podman
 #[derive(Args)]
 #[command(after_help = "\
-Reads the containers' listeners and connections, and Compose's depends_on. Nothing else changes. The \
-proposed labels leave all ports open, so that services can join one at a time.
+Reads the containers' listeners and connections, and Compose's depends_on. Nothing else changes. \
+The proposed labels leave all ports open, so that services can join one at a time.
 
 Examples:
   mesh agent containers discover docker

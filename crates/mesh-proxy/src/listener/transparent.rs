@@ -371,10 +371,8 @@ impl TransparentShared {
                 let target = Destination { host, address, is_plain_http, ..service.into() };
                 return by_name::serve(worker, stream, source, target, registration);
             }
-            HostMatch::Unknown if self.passthrough => {
-                slot.or_else(take_slot).ok_or(RejectReason::PassthroughFull)
-            }
-            HostMatch::Unknown => Err(RejectReason::PassthroughDisabled),
+            HostMatch::Unknown if !self.passthrough => Err(RejectReason::PassthroughDisabled),
+            HostMatch::Unknown => slot.or_else(take_slot).ok_or(RejectReason::PassthroughFull),
             HostMatch::OnlyByName => Err(RejectReason::OnlyByName),
             HostMatch::FormerAddress => Err(RejectReason::FormerAddress),
             HostMatch::Silent => Err(RejectReason::PassthroughFull),

@@ -89,7 +89,7 @@ impl ContainerTable {
         }
     }
 
-    /// Reads each table's counts of direct connections. A table that cannot be read is loaded again.
+    /// Reads each table's counts of direct connections. An unreadable table is loaded again.
     async fn count(&self) {
         let keys = Vec::from_iter(self.lock().entries.keys().cloned());
         let mut counted = Vec::new();
@@ -231,7 +231,7 @@ impl ContainerTable {
             async || self.host.load(&format!("list table {KUBELET_TABLE}\n")).await.is_err();
         if script != *loaded || checks_table && !pods.is_empty() && is_missing().await {
             let result = self.host.load(&script).await;
-            // A kernel before 5.13 cannot match a cgroup, and failing probes would restart all pods.
+            // A kernel before 5.13 cannot match a cgroup, and failing probes restart all pods.
             let plain = rules::kubelet_script(&pods, &[]);
             let has_plain = result.is_err() && self.host.load(&plain).await.is_ok();
             *loaded = if result.is_ok() { script } else { String::new() };
