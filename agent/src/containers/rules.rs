@@ -54,6 +54,8 @@ pub(super) struct ContainerRules<'a> {
     pub(super) kubelet: &'a [IpAddr],
     /// The secret in their probes.
     pub(super) proof: u64,
+    /// Whether its engine keeps networks apart, so that only containers on its own are neighbors.
+    pub(super) is_isolated: bool,
 }
 
 /// Returns the mark of the sockets that the helper makes for `purpose`.
@@ -176,8 +178,12 @@ impl ContainerRules<'_> {
         if let Some(port) = self.agent.instance_port {
             redirect(true, format!("127.128.0.0/10 tcp dport {port}"));
         }
-        redirect(true, ". tcp dport @neighbors4".to_owned());
-        redirect(false, ". tcp dport @neighbors6".to_owned());
+        for (is_ipv4, name) in [(true, "neighbors4"), (false, "neighbors6")] {
+            // An address on one of its own networks is its own next hop.
+            let on_link = format!(" rt {} nexthop . tcp dport @{name}", family(is_ipv4));
+            let on_link = if self.is_isolated { &on_link } else { "" };
+            redirect(is_ipv4, format!(". tcp dport @{name}{on_link}"));
+        }
         let exempt = self.grant.except.iter().chain(&Net::LOOPBACK);
         let exempt = Vec::from_iter(
             exempt.map(|net| format!("{} daddr {net} return", family(net.is_ipv4()))),

@@ -38,6 +38,7 @@ def compose(fleet: Fleet) -> None:
         host.sh("cd shop; docker-compose up -d")
         joining(host)
         closing(host)
+        networks(host)
         health(host)
         managed_file(host)
         shutdown(other)
@@ -105,6 +106,20 @@ def closing(host: ContainerHost) -> None:
     pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-db-1")
     host.sh(f"nsenter -t {pid} -n nft delete table inet mesh_container")
     eventually("db is closed again", 20, lambda: "refused" in get(host, "outsider", "db:5432"))
+
+
+def networks(host: ContainerHost) -> None:
+    """Docker's networks stay apart, and one that is connected later carries calls."""
+    labels = "-l mesh.service=app --network jail"
+    host.sh(f"docker network create --internal jail; docker run -d --name jailed {labels} box")
+    target = f"{host.address_of('shop-db-1')}:5432/health"
+    across = host.attempt(f"docker exec jailed timeout 2 wget -qO- {target}")
+    expect(across != "ok", "a call leaves an internal network")
+    host.sh("docker network create --ipv6 --subnet fd00:5::/64 late")
+    host.sh("docker network connect --ip6 fd00:5::9 late shop-db-1")
+    host.sh("docker network connect late jailed")
+    gets(host, "jailed", "[fd00:5::9]:5432/health", "ok")
+    host.sh("docker rm -f jailed; docker network disconnect late shop-db-1")
 
 
 def health(host: ContainerHost) -> None:

@@ -10,7 +10,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_net::listeners::Listeners;
 use mesh_proxy::container_sockets::SocketPurpose;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -24,6 +23,8 @@ use crate::containers::rules::{ListenerPorts, mark};
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kernel picks a port at random, and rarely one that the application has declared.
 const BIND_ATTEMPTS: usize = 64;
+/// The kernel lowers this to its own limit.
+const BACKLOG: i32 = 65_535;
 /// Stands for the address of a container that has none. Applications trust 127.0.0.1.
 const UNCONNECTED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
@@ -114,9 +115,9 @@ impl Network {
     ) -> Result<ContainerSockets, String> {
         let bind = |ip: IpAddr| -> io::Result<(ListenerPorts, [OwnedFd; 2])> {
             for _ in 0..BIND_ATTEMPTS {
-                let (sockets, address) = (Listeners::default(), SocketAddr::new(ip, 0));
-                let tcp: TcpListener = sockets.tcp(address)?.try_clone()?;
-                let udp: UdpSocket = sockets.udp(address)?.try_clone()?;
+                let (tcp, udp) = (bound(ip, SocketType::STREAM)?, bound(ip, SocketType::DGRAM)?);
+                rustix::net::listen(&tcp, BACKLOG)?;
+                let (tcp, udp) = (TcpListener::from(tcp), UdpSocket::from(udp));
                 let ports = ListenerPorts {
                     ip,
                     tcp: tcp.local_addr()?.port(),
@@ -128,14 +129,14 @@ impl Network {
             }
             Err(io::ErrorKind::AddrInUse.into())
         };
-        let bound = self.inside(|| {
-            // Many containers have no IPv6.
+        let sockets = self.inside(|| {
+            // Some kernels have no IPv6.
             let both =
                 [Some(bind(Ipv4Addr::LOCALHOST.into())?), bind(Ipv6Addr::LOCALHOST.into()).ok()];
             let (ports, fds): (_, Vec<_>) = both.into_iter().flatten().unzip();
             Ok(ContainerSockets { ports, fds: fds.into_iter().flatten().collect() })
         });
-        bound.map_err(|error| format!("cannot listen on its loopback address: {error}"))
+        sockets.map_err(|error| format!("cannot listen on its loopback address: {error}"))
     }
 
     /// Runs the nftables `script` inside.
@@ -171,6 +172,18 @@ fn marked_socket(purpose: SocketPurpose, is_ipv6: bool) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::STREAM, flags, None)?;
     socket2::SockRef::from(&socket).set_mark(mark(purpose))?;
+    Ok(socket)
+}
+
+/// Returns a socket at any port of the loopback address `ip`. A container gets `::1` only with its
+/// first IPv6 network, which may be connected later.
+fn bound(ip: IpAddr, kind: SocketType) -> io::Result<OwnedFd> {
+    let family = if ip.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    if ip.is_ipv6() {
+        socket2::SockRef::from(&socket).set_freebind_v6(true)?;
+    }
+    rustix::net::bind(&socket, &SocketAddr::new(ip, 0))?;
     Ok(socket)
 }
 

@@ -405,7 +405,9 @@ impl ContainerTable {
         };
         let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
         let (claim, grant, ports, proof) = (&claim, &grant, &sockets.ports, *proof);
-        let script = ContainerRules { claim, grant, agent, ports, kubelet, proof }.script();
+        let is_isolated = listed.platform() == ContainerPlatform::Docker;
+        let script =
+            ContainerRules { claim, grant, agent, ports, kubelet, proof, is_isolated }.script();
         let commands = if script == entry.script {
             rules::neighbor_changes(&entry.neighbors.redirected, &neighbors.redirected)
         } else {
