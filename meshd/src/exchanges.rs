@@ -8,6 +8,7 @@
 mod baselines;
 mod history;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -16,8 +17,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use history::ExchangeHistory;
 use mesh_core::api::ExchangesResponse;
-use mesh_core::evidence::{ExchangeReport, InstanceSamples, Monitor, ReportDigest, Symptoms};
+use mesh_core::evidence::{
+    ConnectionPeaks, ExchangeReport, InstanceSamples, Monitor, ReportDigest, Symptoms,
+};
 use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::rollout::{RolloutRecord, ServiceSignals};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
@@ -136,6 +140,28 @@ impl Exchanges {
     /// Returns what each instance has served recently. Blocks the thread.
     pub(crate) fn served(&self) -> InstanceSamples {
         self.monitor.lock().unpoisoned().served()
+    }
+
+    /// Returns the extremes of each service's connections.
+    pub(crate) fn peaks(&self) -> BTreeMap<ServiceName, ConnectionPeaks> {
+        self.history.lock().unpoisoned().peaks(clock::now())
+    }
+
+    /// Brings the `signals` for the rollout of `record` up to date.
+    pub(crate) fn update_signals(&self, record: &RolloutRecord, signals: &mut ServiceSignals) {
+        const BEFORE_MS: u64 = 900_000;
+        const RECENT_MS: u64 = 30_000;
+        let (history, now) = (self.history.lock().unpoisoned(), clock::now());
+        let service = &record.spec.service;
+        if record.step == 0 || signals.began_at.is_none() {
+            // A new leader knows only when the run was declared, which is its number.
+            let began_at = if record.step == 0 { now } else { UnixMillis(record.run).min(now) };
+            signals.before = history.of_service(service, began_at, BEFORE_MS, now);
+            // The next report may still show the start of the canary's unit.
+            signals.began_at = Some(began_at.plus(2 * ExchangeReport::EVERY_MS));
+        }
+        signals.recent = history.of_service(service, now, RECENT_MS, now);
+        signals.troubles = history.troubles(service, signals.began_at.unwrap_or(now));
     }
 
     /// Returns the exchanges of the last `since_ms` on the edges that `is_wanted`.

@@ -42,6 +42,7 @@ use crate::distribution::{
 };
 use crate::error::RunError;
 use crate::events::{self, Events};
+use crate::exchanges::Exchanges;
 use crate::flows::{self, Flows};
 use crate::liveness::{self, Agents, LivenessTracker, Rebalancer, Rules};
 use crate::load::Load;
@@ -328,11 +329,10 @@ fn assemble(
     });
     let credentials = Arc::new(credentials);
     let autoscaler = Autoscaler::new(node.clone(), Arc::clone(&flows), &deps.registry);
-    let rollouts = Arc::new(RolloutController::new(
-        node.clone(),
-        Arc::clone(&liveness.agents),
-        Arc::clone(&autoscaler),
-    ));
+    let (agents, exchanges) = (Arc::clone(&liveness.agents), Arc::new(Exchanges::new(load)));
+    let rollouts =
+        RolloutController::new(node.clone(), agents, Arc::clone(&autoscaler), exchanges.clone());
+    let rollouts = Arc::new(rollouts);
     let quotas = Arc::new(crate::usage::quotas::QuotaBalancer::new(node.clone()));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
@@ -377,7 +377,7 @@ fn assemble(
         credentials,
         distributor,
         events: Arc::new(Events::new(config.name.clone())),
-        exchanges: Arc::new(crate::exchanges::Exchanges::new(load)),
+        exchanges,
         flows,
         recording: Arc::default(),
         liveness,

@@ -26,6 +26,7 @@ use crate::commands::node::release;
 use crate::commands::output_file::ForceArgs;
 use crate::commands::peer::{self, PeerArgs};
 use crate::commands::plan::FindingArgs;
+use crate::commands::rollout::start::{StartArgs, UndoArgs, start, undo};
 use crate::commands::rollout::{CapacityArgs, HistoryArgs, history};
 use crate::commands::scale::restart::{self, RestartArgs};
 use crate::commands::service::args::{AddedAdoptArgs, LastInstanceArgs};
@@ -191,6 +192,16 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         path: &["net", "watch"],
         args: WatchArgs::augment_args,
         run: Some(|context| Box::pin(watch(context))),
+    },
+    Addition {
+        path: &["rollout", "start"],
+        args: StartArgs::augment_args,
+        run: Some(|context| Box::pin(start(context))),
+    },
+    Addition {
+        path: &["rollout", "undo"],
+        args: UndoArgs::augment_args,
+        run: Some(|context| Box::pin(undo(context))),
     },
     Addition {
         path: &["rollout", "history"],

@@ -116,17 +116,17 @@ pub(crate) async fn run(context: &Context, args: PlanArgs) -> Result<(), CliErro
     let ids = || {
         findings
             .iter()
-            .map(|finding| &finding.id)
+            .flat_map(|finding| finding.group.iter().chain([&finding.id]))
             .chain(gains.iter().flatten().map(|gain| &gain.id))
     };
     for id in accepted.iter().filter(|id| ids().all(|known| known != *id)) {
         note(&format!("warning: the plan has no finding {id:?}"));
     }
-    let open = findings.iter().find(|finding| !accepted.contains(&finding.id));
+    let open = Vec::from_iter(findings.iter().filter(|finding| !finding.is_accepted(&accepted)));
     // A server of an earlier release lists no findings.
-    let is_accepted = args.accept || !findings.is_empty() && open.is_none();
+    let is_accepted = args.accept || !findings.is_empty() && open.is_empty();
     if plan.verdict != PlanVerdict::Passes && !is_accepted {
-        note(&render::hint(&plan, open, args.watch.is_some(), args.out.is_some()));
+        note(&render::hint(&plan, &open, args.watch.is_some(), args.out.is_some()));
         return Err(CliError::No);
     }
     if fail_on_widening {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::FalseyValueParser;
 use mesh_core::api::{PolicyHistory, RollbackRequest};
-use mesh_net::client::ReadOptions;
+use mesh_net::client::{Client, ReadOptions};
 
 use super::apply;
 use crate::context::Context;
@@ -21,7 +21,8 @@ const PREVIOUS: u64 = u64::MAX;
 /// The arguments of `mesh policy rollback`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Without a version, undoes the last change. That may itself be a rollback.
+Without a version, undoes the last change, or with an operator token the last change to its \
+own files. That may itself be a rollback.
 
 Examples:
   mesh policy rollback
@@ -51,10 +52,11 @@ pub(crate) async fn run(context: &Context, args: RollbackArgs, yes: bool) -> Res
     let (mut version, mut expected) = (args.number, args.if_version);
     if version == PREVIOUS {
         let history = client.policy_versions(u64::MAX, ReadOptions::consistent()).await?.value;
-        version = previous_version(&history)?;
+        let changed;
+        (changed, version) = last_own_change(&client, &history).await?;
         // Fail if someone applies another version in the meantime.
         expected = expected.or(Some(history.version));
-        note(&format!("the version before v{} is v{version}", history.version));
+        note(&format!("the version before v{changed} is v{version}"));
     }
     let request = RollbackRequest {
         version,
@@ -67,6 +69,24 @@ pub(crate) async fn run(context: &Context, args: RollbackArgs, yes: bool) -> Res
     confirm_apply(client.rollback_policy(&dry_run), yes || request.dry_run).await?;
     let response = client.rollback_policy(&request).await?;
     context.output.show(&response, || apply::applied(&response, args.dry_run))
+}
+
+/// Returns the newest version that has changed a file of the caller, and the version before it.
+async fn last_own_change(client: &Client, history: &PolicyHistory) -> Result<(u64, u64), CliError> {
+    let previous = previous_version(history)?;
+    for info in history.versions.iter().filter(|info| info.since > 0) {
+        let dry_run = RollbackRequest {
+            version: info.since,
+            expected: None,
+            dry_run: true,
+            message: String::new(),
+            confirm_seconds: None,
+        };
+        if !client.rollback_policy(&dry_run).await.is_err_and(|error| error.has_code("forbidden")) {
+            return Ok((info.version, info.since));
+        }
+    }
+    Ok((history.version, previous))
 }
 
 fn parse_target(text: &str) -> Result<u64, String> {

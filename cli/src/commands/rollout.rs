@@ -2,6 +2,7 @@
 
 mod capacity;
 mod render;
+pub(crate) mod start;
 mod watch;
 
 use std::time::Duration;
@@ -10,13 +11,14 @@ pub(crate) use capacity::CapacityArgs;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use mesh_core::api::{
-    ApplyResponse, Extended, PolicyGatesRequest, PrepareRolloutRequest, RolloutDetail,
+    ApplyResponse, Extended, PolicyGatesRequest, PrepareRolloutRequest, ReleaseInfo, RolloutDetail,
     RolloutRequest, RolloutStatus,
 };
 use mesh_core::api_routes::route;
 use mesh_core::name::ServiceName;
 use mesh_core::rollout::{Gate, RolloutAction};
 use mesh_net::client::Client;
+use watch::Watch;
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -26,9 +28,11 @@ use crate::util::time::parse_duration;
 /// The subcommands of `mesh rollout`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
-Applying a [rollout.NAME] table starts a rollout. These commands never change the policy.
+A service needs a [rollout.NAME] table. If the table names subsets, applying it starts a rollout. \
+These commands never change the policy.
 
 Examples:
+  mesh rollout start orders --meta build=43
   mesh rollout status
   mesh rollout watch orders")]
 #[non_exhaustive]
@@ -40,7 +44,7 @@ pub enum RolloutCommand {
         /// Service to show in detail
         service: Option<ServiceName>,
     },
-    /// Follow a rollout; exit 0 once it is promoted, 1 if it is rolled back, or 4 if it fails to start
+    /// Follow a release; exit 0 if promoted, 1 if rolled back, 4 if it fails to start, 5 if superseded
     #[command(after_help = "Examples:\n  mesh rollout watch orders --max-wait 1h")]
     #[non_exhaustive]
     Watch {
@@ -124,7 +128,8 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
             return context.output.show(&status, || render::detail(&status));
         }
         RolloutCommand::Watch { service, limit } => {
-            return watch::run(context, &client, &service, limit).await;
+            let watch = Watch { context, client: &client, service: &service, limit };
+            return watch.to_the_end().await;
         }
         RolloutCommand::Pause(target) => (target, RolloutAction::Pause),
         RolloutCommand::Resume(target) => (target, RolloutAction::Resume),
@@ -187,10 +192,25 @@ pub(super) async fn set_gates(
 type FullStatus = Extended<RolloutStatus, RolloutDetail>;
 
 async fn fetch(client: &Client, service: &ServiceName) -> Result<FullStatus, CliError> {
+    find(client, service).await?.ok_or_else(|| no_rollout(service))
+}
+
+async fn find(client: &Client, service: &ServiceName) -> Result<Option<FullStatus>, CliError> {
     let mut list = client.route::<route::Rollouts>().send_extended(&()).await?.value;
     let status = list.body.rollouts.into_iter().find(|status| status.service == *service);
-    let status = status.ok_or_else(|| {
-        CliError::Refused(format!("{service} has no rollout: apply a [rollout.{service}] table"))
-    })?;
-    Ok(Extended::new(status, list.companion.details.remove(service).unwrap_or_default()))
+    let detail = list.companion.details.remove(service).unwrap_or_default();
+    Ok(status.map(|status| Extended::new(status, detail)))
+}
+
+fn no_rollout(service: &ServiceName) -> CliError {
+    CliError::Refused(format!(
+        "{service} has no rollout: apply a [rollout.{service}] table, and run `mesh rollout start`"
+    ))
+}
+
+/// Returns the releases of `service`, newest first.
+async fn releases(client: &Client, service: &ServiceName) -> Result<Vec<ReleaseInfo>, CliError> {
+    let mut all = client.route::<route::Releases>().with_level().send(&()).await?.value;
+    all.retain(|release| release.service == *service);
+    Ok(all)
 }

@@ -21,7 +21,7 @@ use crate::kv::KvReply;
 use crate::name::AuthMethodName;
 use crate::peering::PeerMesh;
 use crate::recording::RecordingReport;
-use crate::rollout::OutcomeReport;
+use crate::rollout::{OutcomeReport, ReleaseStart};
 use crate::secret::Logout;
 use crate::trust::Permission;
 use crate::usage::UsagePurge;
@@ -164,6 +164,7 @@ routes! {
         Kek "GET" "/v1/kek" Read false Empty, Json(KekStatus), "List the key-encryption keys that the servers hold, and what each one encrypts";
         RotateKek "POST" "/v1/kek/rotate" Admin false Json(RotateKekRequest), Json(KekStatus), "Encrypt the CA's keys and all secrets with another key-encryption key";
         Releases "GET" "/v1/releases" Read false Empty, Json(Vec<ReleaseInfo>), "List the serving, retired and rejected releases of each service";
+        StartRelease "POST" "/v1/releases" WritePolicy false Json(ReleaseStart), Json(WriteResponse), "Start the rollout of a build, from the build that serves";
         ReportExchanges "POST" "/v1/node/exchanges" Node false Json(ExchangeReport), Json(WriteResponse), "Add what the calling node's callers have observed of whole exchanges";
         Exchanges "GET" "/v1/exchanges" Read false Empty, Json(ExchangesResponse), "Get what callers have observed of whole exchanges in the period `since` (up to six hours); filter by `service`";
         Incidents "GET" "/v1/incidents" Read false Empty, Json(IncidentList), "List the problems with their severity, their context and the services that they affect";

@@ -13,6 +13,7 @@ mod facts;
 mod monitor;
 mod outcome;
 mod pace;
+mod peaks;
 mod readings;
 mod sample;
 mod symptom;
@@ -21,12 +22,14 @@ mod track;
 pub use baselines::Baselines;
 pub(crate) use cells::{Cell, Places};
 pub(crate) use compare::{
-    Bound, Measure, Tolerance, bounds, evidence, highest_plausible_share, threshold,
+    Bound, Measure, Tolerance, bounds, evidence, excess_evidence, highest_plausible_share,
+    threshold,
 };
 pub use digest::ReportDigest;
 pub(crate) use facts::{Fact, FactKind};
 pub use monitor::{InstanceSamples, Monitor};
 pub use outcome::{AttemptOutcome, OutcomeCount};
+pub use peaks::ConnectionPeaks;
 pub use readings::{HostReadings, InstanceReadings, LinkReadings, Pressure};
 pub use sample::{ExchangeReport, InstanceSample, RouteSample, Sample};
 pub use symptom::Symptoms;

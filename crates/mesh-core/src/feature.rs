@@ -160,6 +160,8 @@ features! {
     RouteClients = (7, Denies, "allow_clients and deny_clients of routes"),
     NginxDefaults = (7, Ignores, "rewrite.redirects and basic_auth.pass_password"),
     ForeignNames = (7, Ignores, "dns_names and jwt_subject"),
+    Releases = (7, Ignores, "rollouts that a command starts, and superseded releases"),
+    NarrowFindings = (7, Ignores, "findings of a plan that name a method and a path"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]

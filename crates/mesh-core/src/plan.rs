@@ -23,7 +23,7 @@ mod widening;
 pub use comparison::PolicyComparison;
 pub use coverage::RecordedPeriods;
 pub use egress::{suggest_egress, target as egress_target};
-pub use findings::replay_findings;
+pub use findings::{excuse_refused, grouped_findings, replay_findings};
 pub use gains::gains;
 pub use observed::Observations;
 pub use replay::{ReplayOptions, replay};

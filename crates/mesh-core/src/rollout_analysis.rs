@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use crate::api::RolloutDetail;
+use crate::catalog::{Health, Instance};
 use crate::compile;
 use crate::evidence::AttemptOutcome;
-use crate::name::NodeName;
+use crate::name::{NodeName, SubsetName};
 use crate::resource::Endpoint;
 use crate::rollout::history::selects;
 use crate::rollout::judge::WINDOW_MS;
@@ -14,7 +15,8 @@ use crate::rollout::slice_verdict::{Certainty, Sides};
 use crate::rollout::slices::{SliceTally, TIMED_MIN};
 use crate::rollout::{
     Capacity, Comparison, GateReport, NextMove, OutcomeReport, OutcomeTally, OutcomeVerdict,
-    Percent, Progress, RolloutAction, RolloutPhase, RolloutRecord, WEIGHT_MAX, WaitReason,
+    Percent, Progress, RolloutAction, RolloutPhase, RolloutRecord, ServiceSignals, WEIGHT_MAX,
+    WaitReason,
 };
 use crate::state::ClusterState;
 use crate::tomltext::format_duration;
@@ -73,6 +75,8 @@ pub struct CanaryAnalysis {
     unanswered_since: Option<u64>,
     /// Why the comparison has failed the canary, and since when.
     failure: Option<(String, u64)>,
+    /// What the servers know besides the callers' counts. The leader keeps it up to date.
+    pub signals: ServiceSignals,
 }
 
 impl CanaryAnalysis {
@@ -91,6 +95,7 @@ impl CanaryAnalysis {
             open: BTreeMap::new(),
             unanswered_since: None,
             failure: None,
+            signals: ServiceSignals::default(),
         }
     }
 
@@ -160,7 +165,7 @@ impl CanaryAnalysis {
         let mut unseen = self.slices.unseen();
         unseen.truncate(UNSEEN_MAX);
         let [stable_connections, canary_connections] = self.open_connections();
-        RolloutDetail { unseen, stable_connections, canary_connections, failed_to_start: false }
+        RolloutDetail { unseen, stable_connections, canary_connections, ..RolloutDetail::default() }
     }
 
     /// Returns the share that the canary really gets, out of `WEIGHT_MAX`.
@@ -185,6 +190,11 @@ impl CanaryAnalysis {
     ) -> RolloutDecision {
         self.has_stable = capacity.stable > 0;
         self.open.retain(|_, (at, _)| now.saturating_sub(*at) < OPEN_MS);
+        let drained = drained_side(state, record, capacity);
+        if drained.is_some() {
+            self.starting_since = None;
+            self.progress.excuse_absence(now);
+        }
         if let Some(reason) = self.missed_start(state, record, capacity, now) {
             return RolloutDecision::act(RolloutAction::Abort, reason);
         }
@@ -194,6 +204,13 @@ impl CanaryAnalysis {
         self.progress.skips_idle_steps = self.is_pooled() && !self.has_only_failed();
         let next = self.progress.decide(record, capacity, now);
         let mut decision = self.compare(record, next, now);
+        if decision.action != Some(RolloutAction::Abort) {
+            decision = self.heed_signals(state, record, decision);
+            if let Some(subset) = drained {
+                let text = format!("paused while all instances of {subset} are drained");
+                decision = RolloutDecision::wait(text);
+            }
+        }
         if let (Some(RolloutAction::Abort), [_, open @ (1..)]) =
             (decision.action, self.open_connections())
         {
@@ -206,6 +223,35 @@ impl CanaryAnalysis {
             decision.message += &format!(
                 "; {stable} is down, so {canary} gets all traffic until it returns, or for good after `mesh rollout promote {service} --full`"
             );
+        }
+        decision
+    }
+
+    /// Lets what the callers' counts do not show hold back the `decision`, or add to its message.
+    fn heed_signals(
+        &self, state: &ClusterState, record: &RolloutRecord, mut decision: RolloutDecision,
+    ) -> RolloutDecision {
+        if record.step == 0 {
+            return decision;
+        }
+        let crashes = self.signals.crashes(|(node, id)| {
+            let mut all = state.instances(&record.spec.service);
+            all.find(|instance| (&instance.node, &instance.spec.id) == (node, id))
+                .is_some_and(|instance| selects(&record.canary_meta, &instance.spec))
+        });
+        let recent = self.slices.recent().filter(|_| record.share() < Percent::ALL);
+        let decline = recent.and_then(|recent| self.signals.stable_decline(recent));
+        let shared = decline.clone().and_then(|(text, is_shared)| is_shared.then_some(text));
+        match crashes.or_else(|| self.signals.failing_calls()).or(shared) {
+            Some(reason) if decision.action.is_some() || decision.needs_approval => {
+                let hint = override_hint(record);
+                return RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
+            }
+            // If only stable suffers, as from the canary's migration, going on ends the harm.
+            reason => {
+                let remark = reason.or(decline.map(|(text, _)| text));
+                decision.message.extend(remark.map(|text| format!("; {text}")));
+            }
         }
         decision
     }
@@ -288,21 +334,26 @@ impl CanaryAnalysis {
             return None;
         }
         let patience_ms = record.spec.every_ms.saturating_mul(2).min(10 * WINDOW_MS);
-        let is_patient =
-            is_last && now.saturating_sub(*self.ready_since.get_or_insert(now)) < patience_ms;
-        let least = match (is_patient, is_last) {
-            (true, _) => Certainty::Hint,
-            (false, true) => Certainty::Apparent,
-            (false, false) => Certainty::Probable,
+        let (left_ms, least) = match is_last {
+            true => {
+                let until = self.ready_since.get_or_insert(now).saturating_add(patience_ms);
+                (until.saturating_sub(now), Certainty::Apparent)
+            }
+            false => (0, Certainty::Probable),
         };
-        if let Some((_, text)) = worst.filter(|(certainty, _)| *certainty >= least) {
-            return Some(doubt(record, &text));
-        }
-        let awaited = self.slices.awaited(now).filter(|_| is_patient)?;
-        Some(format!(
-            "waiting up to {} for more traffic to the canary: {awaited}",
-            format_duration(patience_ms)
-        ))
+        let is_patient = left_ms > 0;
+        let hint = match worst {
+            Some((certainty, text)) if certainty >= least => return Some(doubt(record, &text)),
+            _ if !is_patient => return None,
+            worst => worst.map(|(_, text)| text),
+        };
+        let unproven = || self.progress.unproven(record).map(|breach| breach.to_string());
+        let (lacking, detail) = match hint.or_else(unproven) {
+            Some(text) => ("evidence", text),
+            None => ("traffic to the canary", self.slices.awaited(now)?),
+        };
+        let left = format_duration(left_ms.div_ceil(1000) * 1000);
+        Some(format!("waiting up to {left} for more {lacking}: {detail}"))
     }
 
     /// Says what the rollout waits for, and what will help if waiting does not.
@@ -339,8 +390,13 @@ impl CanaryAnalysis {
             WaitReason::Time(_) | WaitReason::Requests(_) if self.is_warming_up => {
                 format!("{} is warming up: its failures count, but not yet its times", spec.to)
             }
-            WaitReason::Proof(gate, _) => match self.progress.lasting_breach(record, *gate) {
-                Some(breach) => {
+            WaitReason::Proof(gate, _) => match self.progress.forecast(record, *gate) {
+                Some((breach, Some(count))) => {
+                    format!(
+                        "waiting for traffic: about {count} more requests at this rate: {breach}"
+                    )
+                }
+                Some((breach, None)) => {
                     format!("waiting cannot help at this rate: {breach}; {}", override_hint(record))
                 }
                 None => wait.to_string(),
@@ -430,6 +486,25 @@ fn doubt(record: &RolloutRecord, difference: &str) -> String {
 
 fn override_hint(record: &RolloutRecord) -> String {
     format!("if that is acceptable, run `mesh rollout promote {} --full`", record.spec.service)
+}
+
+/// Returns the side that has no usable instance because an operator has drained all of them.
+fn drained_side<'a>(
+    state: &ClusterState, record: &'a RolloutRecord, capacity: Capacity,
+) -> Option<&'a SubsetName> {
+    let spec = &record.spec;
+    let is_drained = |instance: &Instance| {
+        instance.spec.health == Health::Draining
+            || state.nodes.get(&instance.node).is_some_and(|node| node.drained.is_some())
+    };
+    let lacks_stable = capacity.stable == 0 && record.share() < Percent::ALL;
+    let sides = [(&spec.to, capacity.canary == 0), (&spec.from, lacks_stable)];
+    sides.into_iter().filter(|(_, is_down)| *is_down).map(|(side, _)| side).find(|side| {
+        let meta = state.meta_of(&spec.service, side);
+        let all = state.instances(&spec.service);
+        let mut own = all.filter(|instance| selects(&meta, &instance.spec)).peekable();
+        own.peek().is_some() && own.all(|instance| is_drained(instance))
+    })
 }
 
 /// Returns whether the service has usable instances, and all belong to the canary.

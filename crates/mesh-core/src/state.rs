@@ -29,6 +29,7 @@ mod pending_confirm;
 mod policy;
 mod recover;
 mod register;
+mod release_starts;
 mod releases;
 mod rollouts;
 mod sameness;

@@ -192,6 +192,13 @@ impl Counts {
         }
     }
 
+    /// Notes that a response or a connection has moved no bytes for `pause`.
+    fn note_pause(&mut self, pause: Duration) {
+        if let seconds @ 1.. = u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) {
+            self.sample.pause_s = self.sample.pause_s.max(Some(seconds));
+        }
+    }
+
     fn take(&mut self) -> Sample {
         let mut sample = std::mem::take(&mut self.sample);
         sample.time = Latency::of(&std::mem::replace(&mut self.times, [0; Latency::BUCKETS]));

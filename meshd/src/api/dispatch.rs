@@ -162,6 +162,7 @@ pub(super) async fn dispatch(
         ApiRoute::PrepareRollout => super::scale::prepare(&request).await,
         ApiRoute::PurgeUsage => usage::purge(&request).await,
         ApiRoute::Releases => super::rollouts::releases(&request),
+        ApiRoute::StartRelease => super::rollouts::start(&request).await,
         ApiRoute::ReportOutcomes => super::rollouts::report_outcomes(&request).await,
         ApiRoute::Rollouts => super::rollouts::list(&request).await,
         ApiRoute::ChangeRollout => super::rollouts::act(&request).await,

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use mesh_core::api::{Extended, PolicyGatesRequest, RolloutRequest, WriteResponse};
-use mesh_core::command::{CommandKind, Rejected};
+use mesh_core::command::{CommandKind, Rejected, TableChange};
 use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::{Gate, GateSet};
-use mesh_core::rollout::{ReleaseState, RolloutAction, RolloutChange1, RolloutPhase};
+use mesh_core::rollout::{ReleaseStart, ReleaseState, RolloutAction, RolloutChange1, RolloutPhase};
 use mesh_core::state::ClusterState;
 use mesh_core::trust::may_write;
 use mesh_core::why::WhyResponse;
 
 use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
-use super::nodes::{calling_node, check_text, write};
+use super::nodes::{calling_node, check_text, write, write_table};
 use super::request::ApiRequest;
 use crate::controllers::rollouts::{COUNTS, DETAILS, OUTCOMES, STATUS};
 use crate::leader;
@@ -28,7 +28,13 @@ pub(super) async fn list(request: &ApiRequest) -> Result<HandlerResponse, Failur
     let list = list.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
     // A leader of an earlier release has none.
     let details = leader::ask(&server.node, DETAILS, &(), || server.rollouts.details()).await;
-    let list = Extended::for_level(request.client_level, list, || details.unwrap_or_default());
+    let mut details = details.unwrap_or_default();
+    if !Feature::Releases.is_supported_at(request.client_level) {
+        for detail in details.details.values_mut() {
+            (detail.meta, detail.started_by_command) = Default::default();
+        }
+    }
+    let list = Extended::for_level(request.client_level, list, || details);
     HandlerResponse::json(&list, server.node.state().revision)
 }
 
@@ -36,11 +42,21 @@ pub(super) fn releases(request: &ApiRequest) -> Result<HandlerResponse, Failure>
     let state = request.server.node.cluster_state();
     Feature::ReleaseHistory.require(state.feature_level)?;
     let mut releases = state.describe_releases();
-    if !Feature::CanaryStarts.is_supported_at(request.client_level) {
-        let failed = releases.iter_mut().filter(|release| release.state == ReleaseState::Failed);
-        failed.for_each(|release| release.state = ReleaseState::Rejected);
+    let lacks = |feature: Feature| !feature.is_supported_at(request.client_level);
+    for release in &mut releases {
+        release.state = match release.state {
+            ReleaseState::Failed if lacks(Feature::CanaryStarts) => ReleaseState::Rejected,
+            ReleaseState::Superseded if lacks(Feature::Releases) => ReleaseState::Retired,
+            known => known,
+        };
     }
     HandlerResponse::json(&releases, state.revision)
+}
+
+pub(super) async fn start(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let start: ReleaseStart = request.json()?;
+    check_text("message", &start.message, MESSAGE_BYTES_MAX)?;
+    write_table(request, TableChange::StartRelease(start)).await
 }
 
 pub(super) async fn report_outcomes(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

@@ -15,7 +15,7 @@ use mesh_core::api::{PeerReport, RolloutDetail, RolloutExtras, RolloutList};
 use mesh_core::command::CommandKind;
 use mesh_core::compile;
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
-use mesh_core::policy::name_at;
+use mesh_core::policy::{Rollout, name_at};
 use mesh_core::rollout::{
     Capacity, Comparison, GateVerdict, OutcomeReport, ROLLBACK_EVIDENCE, RolloutChange1,
     RolloutRecord, Tally,
@@ -28,6 +28,7 @@ use mesh_raft::Node;
 use mesh_sys::sync::Unpoisoned;
 
 use super::scale::Autoscaler;
+use crate::exchanges::Exchanges;
 use crate::leader::ReportSink;
 use crate::liveness::Agents;
 
@@ -50,6 +51,7 @@ pub(crate) struct RolloutController {
     /// Provides the monotonic clock.
     agents: Arc<Agents>,
     autoscaler: Arc<Autoscaler>,
+    exchanges: Arc<Exchanges>,
     table: Mutex<RolloutTable>,
 }
 
@@ -72,8 +74,10 @@ struct TrialCounts {
 }
 
 impl RolloutController {
-    pub(crate) fn new(node: Node, agents: Arc<Agents>, autoscaler: Arc<Autoscaler>) -> Self {
-        Self { node, agents, autoscaler, table: Mutex::default() }
+    pub(crate) fn new(
+        node: Node, agents: Arc<Agents>, autoscaler: Arc<Autoscaler>, exchanges: Arc<Exchanges>,
+    ) -> Self {
+        Self { node, agents, autoscaler, exchanges, table: Mutex::default() }
     }
 
     /// Proposes the changes that are due, if this server is the leader.
@@ -118,6 +122,9 @@ impl RolloutController {
                 RolloutDetail::default()
             };
             detail.failed_to_start = state.has_failed_to_start(record);
+            detail.meta.clone_from(&record.canary_meta);
+            detail.started_by_command =
+                state.tables_of::<Rollout>(service).any(|table| !table.names_subsets());
             extras.details.insert(service.clone(), detail);
         }
         extras
@@ -190,6 +197,7 @@ impl RolloutController {
         let mut changes = Vec::from_iter(table.trial.as_ref().and_then(|of| of.failure(&state)));
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
             let analysis = table.analysis(record, now);
+            self.exchanges.update_signals(record, &mut analysis.signals);
             let next = analysis.decide(&state, record, self.capacity(&state, record), now);
             if next.action.is_none() && !analysis.has_stalled(record, now) {
                 continue;

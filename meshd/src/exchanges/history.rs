@@ -1,11 +1,12 @@
 //! The exchanges of each edge over the last hours, in slots that widen with age. This module is pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use mesh_core::api::{EdgeExchanges, ExchangesResponse};
-use mesh_core::evidence::{ExchangeReport, RouteSample, Sample};
+use mesh_core::evidence::{ConnectionPeaks, ExchangeReport, InstanceReadings, RouteSample, Sample};
 use mesh_core::limits::EDGES_MS_MAX;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::rollout::ServiceExchanges;
 use mesh_core::time::UnixMillis;
 
 use super::Batch;
@@ -15,6 +16,9 @@ const PERIOD_MS: u64 = ExchangeReport::EVERY_MS;
 /// All reports of a period have arrived this long after it.
 const DELAY_MS: u64 = 3_000;
 const MERGE_EVERY_MS: u64 = 20_000;
+const TROUBLES_MAX: usize = 10_000;
+/// Peaks are kept for the current period of this length, and for the previous one.
+const PEAKS_MS: u64 = 86_400_000;
 
 /// Returns the width of the slots that are `age_ms` old.
 fn width_ms(age_ms: u64) -> u64 {
@@ -32,6 +36,10 @@ pub(super) struct ExchangeHistory {
     edges: BTreeMap<(String, ServiceName, bool), Vec<(u64, Sample)>>,
     known_since: Option<UnixMillis>,
     merged_at: UnixMillis,
+    /// The readings that show trouble, oldest first.
+    troubles: VecDeque<(UnixMillis, NodeName, InstanceReadings)>,
+    /// Those of the previous and of the current period, and the number of that.
+    peaks: ([BTreeMap<ServiceName, ConnectionPeaks>; 2], u64),
 }
 
 impl ExchangeHistory {
@@ -42,6 +50,7 @@ impl ExchangeHistory {
         }
         self.known_since.get_or_insert(now);
         for (at, report) in batch {
+            self.add_extremes(report, now);
             // Another server's clock may differ.
             let at = at.0.clamp(now.0.saturating_sub(DELAY_MS), now.0);
             for RouteSample { src, dst, route, sample, .. } in &report.routes {
@@ -63,6 +72,64 @@ impl ExchangeHistory {
                 !slots.is_empty()
             });
         }
+    }
+
+    fn add_extremes(&mut self, report: &ExchangeReport, now: UnixMillis) {
+        let ([previous, current], period) = &mut self.peaks;
+        if std::mem::replace(period, now.0 / PEAKS_MS) != *period {
+            *previous = std::mem::take(current);
+        }
+        let mut by_service = BTreeMap::<_, Vec<_>>::new();
+        report.routes.iter().for_each(|it| by_service.entry(&it.dst).or_default().push(&it.sample));
+        for (service, samples) in by_service {
+            current.entry(service.clone()).or_default().add_report(samples);
+        }
+        let Some((node, readings)) = report.node.as_ref().zip(report.readings.as_ref()) else {
+            return;
+        };
+        let troubled = readings.instances.iter().filter(|instance| instance.shows_trouble());
+        self.troubles.extend(troubled.map(|instance| (now, node.clone(), instance.clone())));
+        self.troubles.drain(..self.troubles.len().saturating_sub(TROUBLES_MAX));
+    }
+
+    /// Returns the peaks of each service in the last day or two.
+    pub(super) fn peaks(&self, now: UnixMillis) -> BTreeMap<ServiceName, ConnectionPeaks> {
+        let mut all = BTreeMap::<_, ConnectionPeaks>::new();
+        for (service, peaks) in self.peaks.0.iter().flatten() {
+            let sum = all.entry(service.clone()).or_default();
+            sum.add(peaks);
+            sum.observed_ms = now.since(self.known_since.unwrap_or(now)).min(PEAKS_MS);
+        }
+        all
+    }
+
+    /// Returns the troubles of the instances of `service` from the time `since`.
+    pub(super) fn troubles(
+        &self, service: &ServiceName, since: UnixMillis,
+    ) -> Vec<(NodeName, InstanceReadings)> {
+        let recent = self.troubles.iter().rev().take_while(|(at, ..)| *at >= since);
+        let own = recent.filter(|(.., readings)| readings.service == *service);
+        own.map(|(_, node, readings)| (node.clone(), readings.clone())).collect()
+    }
+
+    /// Sums up the slots of `service` that overlap the `length_ms` before `until`, and end by then.
+    pub(super) fn of_service(
+        &self, service: &ServiceName, until: UnixMillis, length_ms: u64, now: UnixMillis,
+    ) -> ServiceExchanges {
+        let is_within = |at: u64| {
+            let end = at + width_ms(now.since(UnixMillis(at)));
+            end > until.0.saturating_sub(length_ms) && (until >= now || end <= until.0)
+        };
+        let mut sums = ServiceExchanges::default();
+        for ((src, dst, _), slots) in &self.edges {
+            let sum = match (src == service.as_str(), dst == service) {
+                (_, true) => &mut sums.served,
+                (true, false) => sums.calls.entry(dst.clone()).or_default(),
+                (false, false) => continue,
+            };
+            slots.iter().filter(|(at, _)| is_within(*at)).for_each(|(_, sample)| sum.add(sample));
+        }
+        sums
     }
 
     /// Sums up the complete slots that overlap the last `since_ms`.

@@ -264,6 +264,39 @@ def test_tcp_connections_are_split_and_counted(release):
     assert release.versions() == {"v2"}
 
 
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+def test_call_that_cannot_reach_the_canary_goes_to_stable_and_counts(deployed, protocol):
+    cluster, service = deployed.cluster, f"dead-{protocol}"
+    caller = Caller("web", service)
+    instances = (
+        f'[instance.v{version}]\nservice = "{service}"\nport = {port}\nmeta.version = "{version}"\n'
+        for version, port in (("1", deployed.ports["v1"]), ("2", free_port()))
+    )
+    cluster.add_host(service, caller.instance + "".join(instances))
+    table = f'protocol = "{protocol}"\n[rollout.{service}]\nfrom = "v1"\nto = "v2"\n{HALF}'
+    cluster.apply(service, SERVICE.replace("orders", service) + table)
+
+    def status():
+        return cluster.query("rollout", "status", service)
+
+    deployed.processes.wait_until("the first step starts", lambda: status()["step"] == 1)
+    cluster.mesh("wait")
+    assert {caller.call(service).status for _ in range(60)} == {200}
+    deployed.processes.wait_until("it is rolled back", lambda: status()["phase"] == "rolled_back")
+    assert status()["canary"]["bad"][0] >= 5
+
+
+def test_drain_pauses_a_rollout(release):
+    release.start(HALF)
+    release.cluster.mesh("node", "drain", "callee", "--yes")
+    try:
+        release.wait_for(message="paused while all instances of v2 are drained")
+    finally:
+        release.cluster.mesh("node", "undrain", "callee")
+    release.processes.wait_until("it goes on", lambda: "drained" not in release.status()["message"])
+    assert release.status()["phase"] == "progressing"
+
+
 def test_watch_shows_progress_on_a_terminal(release):
     release.start(HALF)
     screen, terminal = os.openpty()

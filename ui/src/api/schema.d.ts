@@ -1879,7 +1879,8 @@ export interface paths {
         /** List the serving, retired and rejected releases of each service */
         get: operations["Releases"];
         put?: never;
-        post?: never;
+        /** Start the rollout of a build, from the build that serves */
+        post: operations["StartRelease"];
         delete?: never;
         options?: never;
         head?: never;
@@ -3244,6 +3245,25 @@ export interface components {
              * @default
              */
             verifier?: string;
+        };
+        /** @description The sizes and media types of response bodies. */
+        BodyCounts: {
+            /**
+             * Format: uint64
+             * @description Those that were compressed.
+             * @default 0
+             */
+            encoded?: number;
+            /**
+             * @description By the number of binary digits of the size.
+             * @default []
+             */
+            sizes?: number[];
+            /**
+             * @description JSON, HTML, XML, images, text and all others.
+             * @default []
+             */
+            types?: number[];
         };
         /** @description `GET /v1/bundle`. */
         BundleAnswer: {
@@ -5867,6 +5887,8 @@ export interface components {
         };
         /** @description One reason why a plan does not pass. */
         PlanFinding: {
+            /** @description If the ID names a method and a path, the ID without them. Accepting that accepts them all. */
+            group?: string | null;
             /** @description Names the setting or the caller, such as `service.orders/timeout` or `access/orders/web`. */
             id: string;
             /** @description The evidence. */
@@ -6411,6 +6433,20 @@ export interface components {
             /** @description The subset that selected the release when its state last changed. */
             subset: components["schemas"]["Name"];
         };
+        /** @description `POST /v1/releases`. */
+        ReleaseStart: {
+            /**
+             * @description The reason, up to 1,024 bytes.
+             * @default
+             */
+            message?: string;
+            /** @description The metadata that the instances of the new build have. */
+            meta: {
+                [key: string]: string;
+            };
+            /** @description The service. Its `[rollout]` table must name no subsets. */
+            service: components["schemas"]["Name"];
+        };
         /**
          * @description What has become of a release.
          *
@@ -6419,9 +6455,10 @@ export interface components {
          *     - `retired`: Another release has replaced it.
          *     - `rejected`: Its rollout was rolled back.
          *     - `failed`: None of its instances became healthy in time.
+         *     - `superseded`: Its rollout was replaced or deleted before it had ended.
          * @enum {string}
          */
-        ReleaseState: "serving" | "canary" | "retired" | "rejected" | "failed";
+        ReleaseState: "serving" | "canary" | "retired" | "rejected" | "failed" | "superseded";
         /** @description `POST /v1/renew`. */
         RenewRequest: {
             /** @description A CSR (PKCS#10 in PEM) for the node's enrolled key. */
@@ -6689,12 +6726,18 @@ export interface components {
              * @default false
              */
             failed_to_start?: boolean;
+            /** @description The metadata that identifies the canary's release. Servers before 0.1.4 leave it out. */
+            meta?: {
+                [key: string]: string;
+            };
             /**
              * Format: uint64
              * @description The open TCP connections to the stable subset.
              * @default 0
              */
             stable_connections?: number;
+            /** @description Whether `mesh rollout start` has started it, instead of the policy. */
+            started_by_command?: boolean;
             /**
              * @description Up to 100 routes and callers that stable serves and the canary has not seen, busiest first.
              * @default []
@@ -6974,6 +7017,12 @@ export interface components {
              * @default []
              */
             outcomes?: components["schemas"]["OutcomeCount"][];
+            /**
+             * Format: uint32
+             * @description The longest pause of a response or a connection, in whole seconds. Agents before 0.1.4 do
+             *     not measure it.
+             */
+            pause_s?: number | null;
             /**
              * Format: uint64
              * @description The TCP writes that followed another without a reply between them, handshakes aside.
@@ -7715,6 +7764,15 @@ export interface components {
         };
         /** @description The exchanges of one caller on one route, with the stable subset or one instance of the canary. */
         SliceRow: {
+            /**
+             * @description The bodies of the successful responses. Agents before 0.1.4 report none.
+             * @default {
+             *       "encoded": 0,
+             *       "sizes": [],
+             *       "types": []
+             *     }
+             */
+            bodies?: components["schemas"]["BodyCounts"];
             /** @description The caller. */
             caller: string;
             /** @description The canary's instance as `NODE/INSTANCE`. Absent for the stable subset. */
@@ -12852,6 +12910,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ReleaseInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    StartRelease: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ReleaseStart"];
+            };
+        };
+        responses: {
+            /** @description Start the rollout of a build, from the build that serves */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */

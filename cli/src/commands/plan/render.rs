@@ -13,6 +13,7 @@ use crate::util::time::{coarse, relative};
 /// The maximum number of flips under one heading, and of names in one list.
 const FLIPS_MAX: usize = 25;
 const NAMES_MAX: usize = 10;
+const FINDINGS_MAX: usize = 100;
 
 pub(super) fn plan(plan: &PlanResponse, extras: &PlanExtras, accepted: &[String]) -> String {
     let version = plan.dry_run.version;
@@ -33,7 +34,7 @@ pub(super) fn plan(plan: &PlanResponse, extras: &PlanExtras, accepted: &[String]
     let groups = plan.replay.flips.chunk_by(|a, b| heading(a) == heading(b));
     sections.extend(groups.map(|flips| flip_lines(flips, plan.coverage.to)));
     let findings = &extras.findings;
-    let is_accepted = !findings.is_empty() && findings.iter().all(|one| accepted.contains(&one.id));
+    let is_accepted = !findings.is_empty() && findings.iter().all(|one| one.is_accepted(accepted));
     let conclusion =
         if is_accepted { "All findings are accepted.".to_owned() } else { conclusion(plan) };
     sections.extend([
@@ -128,16 +129,21 @@ fn finding_lines(
         let text = format!("Not replayed: {}.", names(&plan.not_replayed));
         return plan.not_replayed.first().map(|_| text).into_iter().collect();
     }
-    let lines = findings.iter().map(|PlanFinding { id, verdict, message, .. }| {
+    let mut findings = Vec::from_iter(findings);
+    findings.sort_by_key(|finding| finding.is_accepted(accepted));
+    let more = findings.len().checked_sub(FINDINGS_MAX).filter(|more| *more > 0);
+    let more = more.map(|more| format!("  and {more} more; --output json lists them"));
+    let lines = findings.into_iter().take(FINDINGS_MAX).map(|finding| {
+        let PlanFinding { id, verdict, message, .. } = finding;
         let label = match verdict {
-            _ if accepted.contains(id) => "accepted",
+            _ if finding.is_accepted(accepted) => "accepted",
             PlanVerdict::Breaks => "breaks",
             PlanVerdict::MayBreak => "may break",
             PlanVerdict::Unknown | PlanVerdict::Passes => "unknown",
         };
         sanitize(&format!("  {label:9}  {id}: {message}"))
     });
-    ["Findings:".to_owned()].into_iter().chain(lines).collect()
+    ["Findings:".to_owned()].into_iter().chain(lines).chain(more).collect()
 }
 
 /// Describes the recorded period in a sentence that begins with `start`, and then its gaps.
@@ -198,7 +204,7 @@ fn conclusion(plan: &PlanResponse) -> String {
 
 /// Says how to go on after a plan that does not pass.
 pub(super) fn hint(
-    plan: &PlanResponse, open: Option<&PlanFinding>, has_watched: bool, wants_file: bool,
+    plan: &PlanResponse, open: &[&PlanFinding], has_watched: bool, wants_file: bool,
 ) -> String {
     let can_settle = plan
         .replay
@@ -210,11 +216,18 @@ pub(super) fn hint(
         false => "",
     };
     let unsaved = if wants_file { "the plan was not saved\n" } else { "" };
-    let one = open.map(|it| format!("--accept-finding {}, or for all findings ", sanitize(&it.id)));
-    format!(
-        "{unsaved}hint: {watch}if the change is intended, add {}--accept",
-        one.unwrap_or_default()
-    )
+    let flags = open.iter().take(NAMES_MAX).map(|it| format!("--accept-finding {} ", word(&it.id)));
+    let mut each = String::from_iter(flags);
+    each.extend((!open.is_empty()).then_some("or for all findings "));
+    format!("{unsaved}hint: {watch}if the change is intended, add {each}--accept")
+}
+
+/// Returns `id` as one word of a shell command. A path in it may come from any client.
+fn word(id: &str) -> String {
+    match id.chars().all(|it| it.is_ascii_alphanumeric() || "/._-:@%+=".contains(it)) {
+        true => id.to_owned(),
+        false => format!("'{}'", sanitize(id).replace('\'', r"'\''")),
+    }
 }
 
 fn total(plan: &PlanResponse, count: fn(&TargetReplay) -> u64) -> u64 {

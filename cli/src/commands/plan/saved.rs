@@ -1,10 +1,12 @@
 //! Saved plans: the files of a change, pinned to the policy that it was planned against.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mesh_core::api::{ApplyResponse, ScopedApplyRequest};
+use mesh_core::api::{ApplyResponse, ScopedApplyRequest, StoredFileName};
 use mesh_core::hash::sha256;
-use mesh_core::policy::{self, PolicyFile, text};
+use mesh_core::name::ServiceName;
+use mesh_core::policy::{self, PolicyFile, PolicyObject, TableScope, text};
 use mesh_core::wording::decode_error;
 use mesh_net::client::{Client, ClientError, ReadOptions};
 use mesh_net::files::read_bounded;
@@ -121,7 +123,7 @@ impl SavedPlan {
             |why: String| Err(CliError::Refused(format!("{why}\n  hint: run `mesh plan` again")));
         let active =
             client.policy_versions(u64::MAX, ReadOptions::consistent()).await?.value.version;
-        if active > base {
+        if active > base && !self.is_unaffected(client, active).await {
             let changes = changes_between(client, base, active).await;
             let changes =
                 changes.unwrap_or_else(|error| format!("  the changes are unavailable: {error}"));
@@ -134,7 +136,7 @@ impl SavedPlan {
                 "the plan is based on a policy v{base} that this mesh does not have"
             ));
         }
-        (request.expected, request.files) = (Some(base), self.files);
+        (request.expected, request.files) = (Some(active), self.files);
         (request.source, request.prune, request.force) = (self.source, self.prune, self.force);
         let mut dry_run = request.clone();
         dry_run.dry_run = true;
@@ -145,6 +147,52 @@ impl SavedPlan {
         }
         Ok(())
     }
+
+    /// Returns whether the versions up to `active` are known to have no bearing on the plan.
+    async fn is_unaffected(&self, client: &Client, active: u64) -> bool {
+        let (before, after) = (texts(client, self.base_version).await, texts(client, active).await);
+        let (Ok(before), Ok(after)) = (before, after) else { return false };
+        let prefix = StoredFileName::prefix(self.source.as_deref());
+        let planned =
+            self.files.iter().map(|(name, text)| (format!("{prefix}{name}"), text.clone()));
+        are_independent(&Vec::from_iter(planned), self.source.as_deref(), &before, &after)
+    }
+}
+
+type Texts = [(String, String)];
+
+/// Returns whether the change from `before` to `after` touches neither the `source` of the
+/// `planned` files nor a service that those configure or route to, and the other way round.
+fn are_independent(planned: &Texts, source: Option<&str>, before: &Texts, after: &Texts) -> bool {
+    let [old, new] = [before, after].map(BTreeSet::from_iter);
+    let changed = Vec::from_iter(old.symmetric_difference(&new).copied());
+    let is_of_source = |(name, _): &&(String, String)| match source {
+        Some(_) => StoredFileName::parse(name).source == source,
+        None => planned.iter().any(|(own, _)| own == name),
+    };
+    let replaced = before.iter().filter(is_of_source);
+    let own = services_of(planned.iter().chain(replaced));
+    !changed.iter().any(is_of_source)
+        && own.zip(services_of(changed)).is_some_and(|(own, theirs)| own.is_disjoint(&theirs))
+}
+
+/// Returns the services that `files` configure or route to, or `None` if that may be any.
+fn services_of<'a>(
+    files: impl IntoIterator<Item = &'a (String, String)>,
+) -> Option<BTreeSet<ServiceName>> {
+    let mut services = BTreeSet::new();
+    for (name, source) in files {
+        for object in &text::parse(name, source).ok()?.objects {
+            let TableScope::Service(service) = object.scope() else { return None };
+            services.insert(service.clone());
+            match object {
+                PolicyObject::Service(policy) => services.extend(policy.destinations().cloned()),
+                PolicyObject::Site(site) => services.extend(site.destinations().cloned()),
+                _ => {}
+            }
+        }
+    }
+    Some(services)
 }
 
 /// Describes the versions after `base`, and their combined changes.

@@ -98,7 +98,7 @@ pub(super) fn detail(full: &FullStatus) -> String {
     }
     let comparison = table(&["", "STABLE", "CANARY"], rows);
     let (headline, message) = (headline(full), sanitize(&status.message));
-    let notes = unseen(full).into_iter().chain(hint(status));
+    let notes = unseen(full).into_iter().chain(hint(full));
     let text = format!("{headline}\n{message}\n\n{}", comparison.trim_end());
     notes.fold(text, |text, note| text + "\n\n" + &note)
 }
@@ -112,7 +112,8 @@ pub(super) fn unseen(status: &FullStatus) -> Option<String> {
 }
 
 /// Returns what the user can do next.
-pub(super) fn hint(status: &RolloutStatus) -> Option<String> {
+pub(super) fn hint(full: &FullStatus) -> Option<String> {
+    let status = &full.body;
     let RolloutStatus { service, stable, .. } = status;
     Some(match status.phase {
         RolloutPhase::Progressing if status.needs_approval => {
@@ -121,6 +122,9 @@ pub(super) fn hint(status: &RolloutStatus) -> Option<String> {
         RolloutPhase::Progressing => return None,
         RolloutPhase::Paused => format!("to continue: mesh rollout resume {service}"),
         RolloutPhase::RolledBack => format!("to start over: mesh rollout retry {service}"),
+        RolloutPhase::Promoted if full.companion.started_by_command => {
+            format!("to go back to {}: mesh rollout undo {service}", stable.name)
+        }
         RolloutPhase::Promoted => format!(
             "before you delete [rollout.{service}], stop {} and update the routes that name it",
             stable.name

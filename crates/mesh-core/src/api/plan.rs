@@ -100,6 +100,29 @@ pub struct PlanFinding {
     pub verdict: PlanVerdict,
     /// The evidence.
     pub message: String,
+    /// If the ID names a method and a path, the ID without them. Accepting that accepts them all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+}
+
+impl PlanFinding {
+    pub(crate) fn new(id: String, verdict: PlanVerdict, message: String) -> Self {
+        Self { id, verdict, message, group: None }
+    }
+
+    /// Limits it to the requests with `method` and `path`. A comma would end an ID in a list.
+    pub(crate) fn narrowed(self, method: &str, path: &str) -> Self {
+        if method.is_empty() {
+            return self;
+        }
+        let id = format!("{}/{method}{}", self.id, path.replace(',', "%2C"));
+        Self { id, group: Some(self.id), ..self }
+    }
+
+    /// Returns whether one of the IDs in `accepted` covers it.
+    pub fn is_accepted(&self, accepted: &[String]) -> bool {
+        accepted.iter().any(|id| *id == self.id || Some(id) == self.group.as_ref())
+    }
 }
 
 /// The share of one version right before and after a change.

@@ -48,6 +48,12 @@ pub struct RolloutDetail {
     pub stable_connections: u64,
     /// The open TCP connections to the canary.
     pub canary_connections: u64,
+    /// The metadata that identifies the canary's release. Servers before 0.1.4 leave it out.
+    #[serde(skip_serializing_if = "Meta::is_empty")]
+    pub meta: Meta,
+    /// Whether `mesh rollout start` has started it, instead of the policy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub started_by_command: bool,
 }
 
 /// The state of a rollout.

@@ -126,6 +126,8 @@ pub enum TableChange {
     Addresses(AddressChange),
     /// Changes the plans of adopted hosts.
     Adoption(crate::adoption::AdoptionChange),
+    /// Starts a release.
+    StartRelease(crate::rollout::ReleaseStart),
 }
 
 /// See [`TableChange::Addresses`].
@@ -174,6 +176,7 @@ impl TableChange {
             Self::Agentless(_) => Feature::AgentlessNodes,
             Self::Addresses(_) => Feature::Transparency,
             Self::Adoption(_) => Feature::Adoption,
+            Self::StartRelease(_) => Feature::Releases,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
             Self::Sso(change) => change.feature(),
             Self::LogOut(_) => Feature::ReportedLogouts,
@@ -185,7 +188,9 @@ impl TableChange {
     /// Checks the permissions that do not depend on the state. The table checks the others.
     pub(crate) fn is_permitted(&self, by: &Principal) -> bool {
         match self {
-            Self::RotateLoginKeys(_) => permits(by, Permission::WritePolicy),
+            Self::RotateLoginKeys(_) | Self::StartRelease(_) => {
+                permits(by, Permission::WritePolicy)
+            }
             Self::Reseal(_) | Self::PurgeUsage(_) => permits(by, Permission::Admin),
             Self::SetUpstreamChain(_) | Self::JwtKeys(_) => {
                 matches!(by, Principal::Server(_)) || permits(by, Permission::Admin)

@@ -176,7 +176,7 @@ impl Changes {
             "promote_rollout" | "retry_rollout" | "set_secret" | "delete_secret" => {
                 add(service(), Risk::Release);
             }
-            "abort_rollout" | "scale_override" => add(service(), Risk::Routine),
+            "start_rollout" | "abort_rollout" | "scale_override" => add(service(), Risk::Routine),
             "node_alive" | "drain_node" | "set_node_address" | "set_node_policy" => {
                 add(Target::Host(subject.clone()), Risk::Routine);
             }

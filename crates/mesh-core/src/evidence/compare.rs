@@ -119,6 +119,17 @@ pub(crate) fn evidence(bad: u64, of: u64, bound: f64) -> f64 {
     ratio.copysign(share - bound)
 }
 
+/// Returns the evidence that `bad` of `of` have a higher true share than `usual` of `usual_of`.
+/// It is negative for a lower share.
+pub(crate) fn excess_evidence((bad, of): (u64, u64), (usual, usual_of): (u64, u64)) -> f64 {
+    let common = (bad as f64 + usual as f64) / (of as f64 + usual_of as f64);
+    if common > 0.0 && common < 1.0 {
+        evidence(bad, of, common) - evidence(usual, usual_of, common)
+    } else {
+        0.0
+    }
+}
+
 /// Returns the highest true share that `bad` of `of` do not speak against.
 pub(crate) fn highest_plausible_share(bad: u64, of: u64) -> f64 {
     if bad >= of {

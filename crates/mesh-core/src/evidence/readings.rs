@@ -101,6 +101,15 @@ impl InstanceReadings {
         let (pressure, new_program) = (Pressure::default(), None);
         Self { service, instance, pressure, throttled: 0, oom_kills: 0, restarts: 0, new_program }
     }
+
+    /// Returns whether the instance has restarted, was killed or is short of memory.
+    pub fn shows_trouble(&self) -> bool {
+        self.restarts > 0 || self.oom_kills > 0 || self.is_short_of_memory()
+    }
+
+    pub(crate) fn is_short_of_memory(&self) -> bool {
+        self.pressure.memory >= 10
+    }
 }
 
 impl LinkReadings {

@@ -36,6 +36,10 @@ pub struct Sample {
     pub received: u64,
     /// The TCP writes that followed another without a reply between them, handshakes aside.
     pub pipelined: u64,
+    /// The longest pause of a response or a connection, in whole seconds. Agents before 0.1.4 do
+    /// not measure it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pause_s: Option<u32>,
 }
 
 impl Sample {
@@ -58,7 +62,9 @@ impl Sample {
             sent,
             received,
             pipelined,
+            pause_s,
         } = other;
+        self.pause_s = self.pause_s.max(*pause_s);
         for (sum, more) in [
             (&mut self.count, count),
             (&mut self.time_us, time_us),

@@ -45,8 +45,15 @@ pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
 pub(crate) fn looks_like_id(segment: &str) -> bool {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
     let is_hex = || segment.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+    // Such as `69.json` and `order-7`, but not `1.0`.
+    let ends_in_number = || {
+        let stem = segment.trim_end_matches(|last: char| last.is_ascii_alphabetic());
+        let stem = stem.strip_suffix('.').unwrap_or(segment);
+        stem.rsplit(['-', '_']).next().is_some_and(is_number)
+    };
     digits > 2
-        || digits > 0 && (digits == segment.len() || segment.len() >= 8 && is_hex())
+        || digits > 0 && (ends_in_number() || segment.len() >= 8 && is_hex())
         || segment.len() > SEGMENT_BYTES_MAX
         || segment.contains('@')
         || segment.len() >= TOKEN_BYTES_MIN && has_random_case(segment)

@@ -10,7 +10,7 @@ use crate::compile::{self, EdgeIndex, Touched};
 use crate::name::{NodeName, ServiceName};
 use crate::peering::PeerStore;
 use crate::policy::{ObjectChange, Origin, Site};
-use crate::recording::{DecisionStage, History, PolicyWatch, RecordTarget};
+use crate::recording::{Condition, DecisionStage, History, PolicyWatch, RecordTarget};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
 use crate::state::{ClusterState, MeshState, StateExtensions};
@@ -37,6 +37,8 @@ pub(super) struct ChangedDecision {
     pub(super) after: Decider,
     /// A changed setting under which any request may fail, whatever the rules and routes are.
     pub(super) setting: Option<&'static str>,
+    /// The conditions that a request is for a host that its site no longer has.
+    pub(super) removed_hosts: Vec<Condition>,
 }
 
 impl PolicyComparison {
@@ -165,8 +167,8 @@ impl PolicyComparison {
         self.services.insert(service.clone());
         // The calls of an import are on record only where they are routed.
         let is_import = old_options.import.is_some();
-        self.add(service, DecisionStage::Access, access, setting.filter(|_| !is_import));
-        self.add(service, DecisionStage::Route, routes, setting.filter(|_| is_import));
+        self.add(service, DecisionStage::Access, access, setting.filter(|_| !is_import), &[]);
+        self.add(service, DecisionStage::Route, routes, setting.filter(|_| is_import), &[]);
         Some(())
     }
 
@@ -176,18 +178,21 @@ impl PolicyComparison {
         let setting = widening::of_site(old, new);
         let deciders =
             (Decider::for_site(&self.before, old)?, Decider::for_site(&self.after, new)?);
-        self.add(&old.gateway, DecisionStage::Site(old.name.clone()), deciders, setting);
+        let removed = Vec::from_iter(old.hosts.iter().filter(|host| !new.hosts.contains(host)));
+        self.add(&old.gateway, DecisionStage::Site(old.name.clone()), deciders, setting, &removed);
         Some(())
     }
 
     fn add(
         &mut self, service: &ServiceName, stage: DecisionStage,
         (before, after): (Decider, Decider), setting: Option<&'static str>,
+        removed_hosts: &[&String],
     ) {
-        if setting.is_some() || !before.is_equivalent(&after) {
+        if setting.is_some() || !removed_hosts.is_empty() || !before.is_equivalent(&after) {
             self.services.insert(service.clone());
             let target = RecordTarget { service: service.clone(), stage };
-            self.decisions.push(ChangedDecision { target, before, after, setting });
+            let removed_hosts = removed_hosts.iter().map(|it| Condition::for_host(it)).collect();
+            self.decisions.push(ChangedDecision { target, before, after, setting, removed_hosts });
         }
     }
 }

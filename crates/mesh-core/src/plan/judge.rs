@@ -61,7 +61,7 @@ pub(super) fn with_effect(effect: &str, judgement: Judgement) -> Judgement {
 /// Judges a limit on the requests in flight.
 pub(super) fn concurrency(traffic: &Traffic, limit: u32) -> Judgement {
     if traffic.has_streams {
-        return unknown("the number of open connections is not measured");
+        return connections(traffic, limit);
     }
     if traffic.calls == 0 {
         return unmeasured();
@@ -77,6 +77,40 @@ pub(super) fn concurrency(traffic: &Traffic, limit: u32) -> Judgement {
             ),
         )
     })
+}
+
+/// Judges a limit on the TCP connections of one calling host.
+pub(super) fn connections(traffic: &Traffic, limit: u32) -> Judgement {
+    let Some((open, most)) = traffic.peaks.map(|it| it.connections()).filter(|it| it.1 > 0) else {
+        return unknown("the number of open connections has not been measured");
+    };
+    let verdict = if open > u64::from(limit) { Breaks } else { MayBreak };
+    (most.saturating_mul(2) > u64::from(limit)).then(|| {
+        (
+            verdict,
+            format!("one host had {open} to {most} connections open, and the limit is {limit}"),
+        )
+    })
+}
+
+/// Judges a timeout for the pauses of responses and connections.
+pub(super) fn idle(traffic: &Traffic, limit_ms: u64) -> Judgement {
+    let Some((peaks, pause_s)) = traffic.peaks.and_then(|it| Some((it, it.pause_s()?))) else {
+        return unknown("the pauses of responses and connections have not been measured");
+    };
+    let (pause_ms, limit) = (u64::from(pause_s) * 1000, format_duration(limit_ms));
+    let (open, most) = peaks.connections();
+    if pause_ms >= limit_ms {
+        Some((Breaks, format!("a response or connection has paused for {pause_s}s, over {limit}")))
+    } else if 2 * (pause_ms + 1000) > limit_ms {
+        Some((MayBreak, format!("pauses took up to {}s, and the limit is {limit}", pause_s + 1)))
+    } else if traffic.has_upgrades && most == 0 {
+        unknown("the pauses of upgraded connections are not measured")
+    } else {
+        // A pause counts when it ends.
+        unknown("connections stay open, and have been observed for less than the limit")
+            .filter(|_| open > 0 && peaks.observed_ms < limit_ms)
+    }
 }
 
 /// Judges a token bucket. `is_shared` says that all of the traffic draws on a single one.

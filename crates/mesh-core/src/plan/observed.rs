@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::api::RecordCoverage;
-use crate::evidence::{AttemptOutcome, InstanceSamples, Sample};
+use crate::evidence::{AttemptOutcome, ConnectionPeaks, InstanceSamples, Sample};
 use crate::flow::{Class, FlowKey, Flows, Latency, Outcome, Sums};
 use crate::name::ServiceName;
 use crate::policy::{Method, PathMatch};
@@ -27,6 +27,7 @@ pub struct Observations<'a> {
     /// By destination, each flow with its slot.
     flows: BTreeMap<&'a str, Vec<(Slot, &'a FlowKey, &'a Sums)>>,
     pub(super) instances: InstanceSamples,
+    peaks: BTreeMap<ServiceName, ConnectionPeaks>,
 }
 
 /// The length in seconds and the position of a time slot.
@@ -66,6 +67,8 @@ pub(super) struct Traffic {
     /// Whether there are connections or upgrades, whose duration is not measured.
     pub(super) has_streams: bool,
     pub(super) has_upgrades: bool,
+    /// Of all requests to the same services in the last day, if any were reported.
+    pub(super) peaks: Option<ConnectionPeaks>,
     /// No request body was larger.
     pub(super) body_bytes_max: u64,
     /// Of the requests that succeeded.
@@ -87,13 +90,20 @@ impl<'a> Observations<'a> {
 
     /// Creates observations without flows.
     pub fn new(live: &'a ClusterState, history: &'a History, coverage: &'a RecordCoverage) -> Self {
-        Self { live, coverage, history, flows: BTreeMap::new(), instances: InstanceSamples::new() }
+        let (flows, instances, peaks) = Default::default();
+        Self { live, coverage, history, flows, instances, peaks }
     }
 
     /// Adds what callers have observed of each instance.
     #[must_use]
     pub fn with_instances(self, instances: InstanceSamples) -> Self {
         Self { instances, ..self }
+    }
+
+    /// Adds the extremes of each service's connections.
+    #[must_use]
+    pub fn with_peaks(self, peaks: BTreeMap<ServiceName, ConnectionPeaks>) -> Self {
+        Self { peaks, ..self }
     }
 
     /// Returns the services that have called `service` in the last hour.
@@ -161,6 +171,9 @@ impl<'a> Observations<'a> {
                     *traffic.days.entry(day).or_default() += count;
                 }
             }
+        }
+        for peaks in requests.services.iter().filter_map(|service| self.peaks.get(*service)) {
+            traffic.peaks.get_or_insert(*peaks).add(peaks);
         }
         let flows = requests.services.iter().filter_map(|service| self.flows.get(service.as_str()));
         for (slot, key, sums) in flows.flatten() {

@@ -46,7 +46,8 @@ pub fn replay(
         let target = &decision.target;
         let is_deployed = super::is_deployed(before, &target.service);
         let narrows = decision.before.may_be_narrowed_by(&decision.after)
-            || decision.setting.is_some() && decision.before.may_pass();
+            || (decision.setting.is_some() || !decision.removed_hosts.is_empty())
+                && decision.before.may_pass();
         let mut summary = TargetReplay::new(target.clone(), is_deployed && narrows);
         for (caller, kinds) in history.get(target).into_iter().flat_map(|one| &one.callers) {
             let replayed = replay_caller(decision, caller, kinds, options, &mut destinations)?;
@@ -100,7 +101,8 @@ fn replay_caller<'a>(
         let (before, after) =
             (old.branches(kind), new.branches(without_facts.as_ref().unwrap_or(kind)));
         let mut flip = flip::compare((&before, &after), caller, kind, destinations);
-        if let Some(setting) = decision.setting {
+        let may_lose_host = decision.removed_hosts.iter().any(|it| it.decide(kind) != Some(false));
+        if let Some(setting) = decision.setting.or(may_lose_host.then_some("hosts")) {
             flip = under_changed_setting(flip, &before, setting);
         }
         let (requests, last_seen) = (counts.since(options.since), counts.last_seen);

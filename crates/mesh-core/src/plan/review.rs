@@ -74,10 +74,10 @@ impl Review<'_> {
         TableCheck { review: self, table, requests, is_exact: true, traffic: OnceCell::new() }
     }
 
-    fn report(&self, id: String, verdict: PlanVerdict, message: String) {
+    fn report(&self, finding: PlanFinding) {
         let mut findings = self.findings.borrow_mut();
-        if findings.get(&id).is_none_or(|known| verdict < known.verdict) {
-            findings.insert(id.clone(), PlanFinding { id, verdict, message });
+        if findings.get(&finding.id).is_none_or(|known| finding.verdict < known.verdict) {
+            findings.insert(finding.id.clone(), finding);
         }
     }
 
@@ -119,7 +119,7 @@ impl TableCheck<'_> {
             return;
         };
         let verdict = if self.is_exact { verdict } else { verdict.max(PlanVerdict::MayBreak) };
-        self.review.report(format!("{}/{key}", self.table), verdict, message);
+        self.review.report(PlanFinding::new(format!("{}/{key}", self.table), verdict, message));
     }
 
     /// Reports that the effect of `key` is unknown, if its change `is_risky`.

@@ -62,7 +62,6 @@ pub(super) fn of_site(old: &Site, new: &Site) -> Option<&'static str> {
             || net.is_small_and_public() && !is_covered(net, &new.allow_clients)
     };
     first_changed([
-        (!keeps(&old.hosts, &new.hosts), "hosts"),
         (old.gateway != new.gateway, "gateway"),
         (old.mode != new.mode, "tls or port"),
         (!keeps_clients, "allow_clients"),

@@ -72,6 +72,7 @@ macro_rules! extensions {
 
             pub(crate) fn feature(&self) -> Feature {
                 match self {
+                    Self::Rollout(table) if !table.names_subsets() => Feature::Releases,
                     $(Self::$variant(_) => Feature::$feature,)*
                 }
             }

@@ -32,6 +32,14 @@ pub struct Rollout {
     pub origin: Origin,
 }
 
+impl Rollout {
+    /// Returns whether the table names its subsets. Otherwise `mesh rollout start` chooses them,
+    /// and `from` and `to` are the same placeholder, which a table cannot declare.
+    pub fn names_subsets(&self) -> bool {
+        self.from != self.to
+    }
+}
+
 /// A rollout's current step, as callers' agents receive it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -92,12 +92,19 @@ pub(super) enum Predicate {
     InvalidMethod,
     /// At least one of these conditions is false.
     NotAll(Vec<Condition>),
+    /// The request is for this host of a site. Only the gateway itself adds it, so none is sent.
+    Host(String),
 }
 
 impl Condition {
     pub(super) fn new(test: Predicate) -> Self {
         // If a release changes this text, earlier facts become undecided, but never wrong.
         Self { id: fnv1a(format!("{test:?}").as_bytes()) << 1, test }
+    }
+
+    /// Returns the condition that a request is for `host`, which may be a wildcard.
+    pub(crate) fn for_host(host: &str) -> Self {
+        Self::new(Predicate::Host(host.to_owned()))
     }
 
     /// Returns the feature that an agent needs in order to decode it, if any.
@@ -140,6 +147,16 @@ impl Condition {
                 is_rejected(target, &Escapes::from(*spellings).with(escapes.iter().copied()))
             }
             Predicate::NotAll(parts) => !parts.iter().all(|part| part.holds(request)),
+            Predicate::Host(host) => {
+                let authority = http.headers.iter().find(|(name, _)| *name == "host");
+                let authority = authority.and_then(|(_, value)| str::from_utf8(value).ok());
+                let name = authority.and_then(|text| text.split(':').next()).unwrap_or_default();
+                let name = name.trim_end_matches('.');
+                match host.strip_prefix("*.").zip(name.split_once('.')) {
+                    Some((parent, (_, own))) => own.eq_ignore_ascii_case(parent),
+                    None => name.eq_ignore_ascii_case(host),
+                }
+            }
             Predicate::InvalidMethod => http.method.parse::<Method>().is_err(),
         }
     }
@@ -166,7 +183,8 @@ impl Condition {
             | Predicate::RouteHeader(_)
             | Predicate::Query(_)
             | Predicate::User { .. }
-            | Predicate::UserPatterns { .. } => None,
+            | Predicate::UserPatterns { .. }
+            | Predicate::Host(_) => None,
         };
         let is_recorded = |result: &bool| kind.facts.binary_search(&self.fact(*result)).is_ok();
         by_shape.or_else(|| [true, false].into_iter().find(is_recorded))
@@ -176,6 +194,7 @@ impl Condition {
     pub fn subject(&self) -> String {
         match &self.test {
             Predicate::Method { .. } | Predicate::InvalidMethod => "the method".to_owned(),
+            Predicate::Host(_) => "the host".to_owned(),
             Predicate::Path { .. } | Predicate::InvalidPath(..) => "the full path".to_owned(),
             Predicate::RuleHeader { matcher, .. } | Predicate::RouteHeader(matcher) => {
                 format!("header {}", matcher.name)

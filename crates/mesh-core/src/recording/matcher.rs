@@ -78,6 +78,15 @@ impl Matchers {
         Self { trust_domain: routes.id.trust_domain.clone(), all }
     }
 
+    /// Adds a last matcher that decides nothing, and puts on record which of a site's `hosts` each
+    /// request is for.
+    #[must_use]
+    pub fn with_hosts(mut self, hosts: &[String]) -> Self {
+        let alternatives = hosts.iter().map(|host| vec![Condition::for_host(host)]).collect();
+        self.all.extend((hosts.len() > 1).then(|| Matcher { alternatives, ..Matcher::default() }));
+        self
+    }
+
     /// Returns the feature that an agent needs in order to decode them, if any.
     pub fn feature(&self) -> Option<Feature> {
         let conditions = self.all.iter().flat_map(|one| one.alternatives.iter().flatten());

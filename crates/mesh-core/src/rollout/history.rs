@@ -28,6 +28,8 @@ pub enum ReleaseState {
     Rejected,
     /// None of its instances became healthy in time.
     Failed,
+    /// Its rollout was replaced or deleted before it had ended.
+    Superseded,
 }
 
 impl ReleaseState {
@@ -39,7 +41,13 @@ impl ReleaseState {
             Self::Retired => "retired",
             Self::Rejected => "rejected",
             Self::Failed => "failed",
+            Self::Superseded => "superseded",
         }
+    }
+
+    /// Returns whether the release gets no traffic any more.
+    pub(crate) fn is_past(self) -> bool {
+        !matches!(self, Self::Serving | Self::Canary)
     }
 }
 
@@ -87,8 +95,12 @@ impl ReleaseHistory {
     }
 
     pub(crate) fn feature(&self) -> Feature {
-        let has_failed = self.iter().any(|release| release.state == ReleaseState::Failed);
-        if has_failed { Feature::CanaryStarts } else { Feature::ReleaseHistory }
+        let features = self.iter().map(|release| match release.state {
+            ReleaseState::Superseded => Feature::Releases,
+            ReleaseState::Failed => Feature::CanaryStarts,
+            _ => Feature::ReleaseHistory,
+        });
+        Feature::newest(features).unwrap_or(Feature::ReleaseHistory)
     }
 
     pub(crate) fn has_failed(&self, meta: &Meta) -> bool {
@@ -100,6 +112,17 @@ impl ReleaseHistory {
         self.set((&record.spec.to, &record.canary_meta), ReleaseState::Failed, reason, at);
     }
 
+    /// Gives `state` to a canary whose place `record` has taken.
+    pub(crate) fn supersede(
+        &mut self, record: &RolloutRecord, stable_meta: &Meta, state: ReleaseState, at: UnixMillis,
+    ) {
+        let is_overtaken = |one: &Release| {
+            one.state == ReleaseState::Canary
+                && ![&record.canary_meta, stable_meta].contains(&&one.meta)
+        };
+        self.replace(is_overtaken, state, &format!("replaced by {}", record.spec.to), at);
+    }
+
     /// Notes what `record` has done to its two releases. `stable_meta` selects its stable subset.
     pub(crate) fn follow(&mut self, record: &RolloutRecord, stable_meta: &Meta, at: UnixMillis) {
         use ReleaseState::{Canary, Rejected, Retired, Serving};
@@ -107,11 +130,6 @@ impl ReleaseHistory {
             ((&record.spec.from, stable_meta), (&record.spec.to, &record.canary_meta));
         let replaced = format!("replaced by {}", record.spec.to);
         let is_known = self.find(stable_meta).is_some();
-        self.retire(
-            |one| one.state == Canary && one.meta != *canary.1 && one.meta != *stable.1,
-            &replaced,
-            at,
-        );
         if record.phase == RolloutPhase::Promoted {
             if !is_known {
                 self.set(stable, Retired, &replaced, at);
@@ -138,19 +156,14 @@ impl ReleaseHistory {
     }
 
     /// Notes that the service has no rollout any more.
-    pub(crate) fn end_rollout(&mut self, at: UnixMillis) {
-        self.retire(|one| one.state == ReleaseState::Canary, "its rollout was deleted", at);
+    pub(crate) fn end_rollout(&mut self, state: ReleaseState, at: UnixMillis) {
+        self.replace(|one| one.state == ReleaseState::Canary, state, "its rollout was deleted", at);
     }
 
     /// Gives `record`, whose table was edited or has come back, the end that its canary has had.
     pub(crate) fn settle(&self, record: &mut RolloutRecord, stable_meta: &Meta) {
         let Some(canary) = self.find(&record.canary_meta) else { return };
-        let is_stable_past = self.find(stable_meta).is_some_and(|one| {
-            matches!(
-                one.state,
-                ReleaseState::Retired | ReleaseState::Rejected | ReleaseState::Failed
-            )
-        });
+        let is_stable_past = self.find(stable_meta).is_some_and(|one| one.state.is_past());
         let (phase, reason) = match canary.state {
             ReleaseState::Rejected | ReleaseState::Failed => {
                 (RolloutPhase::RolledBack, canary.reason.as_str())
@@ -159,7 +172,7 @@ impl ReleaseHistory {
             ReleaseState::Retired if is_stable_past && !record.phase.is_final() => {
                 (RolloutPhase::Promoted, RETURNED)
             }
-            ReleaseState::Retired | ReleaseState::Canary => return,
+            ReleaseState::Retired | ReleaseState::Superseded | ReleaseState::Canary => return,
         };
         if record.phase != phase {
             (record.phase, record.reason) = (phase, reason.to_owned());
@@ -174,8 +187,15 @@ impl ReleaseHistory {
     }
 
     fn retire(&mut self, is_replaced: impl Fn(&Release) -> bool, reason: &str, at: UnixMillis) {
+        self.replace(is_replaced, ReleaseState::Retired, reason, at);
+    }
+
+    fn replace(
+        &mut self, is_replaced: impl Fn(&Release) -> bool, state: ReleaseState, reason: &str,
+        at: UnixMillis,
+    ) {
         for old in Vec::from_iter(self.0.iter().filter(|one| is_replaced(one)).cloned()) {
-            self.set((&old.subset, &old.meta), ReleaseState::Retired, reason, at);
+            self.set((&old.subset, &old.meta), state, reason, at);
         }
     }
 

@@ -2,7 +2,7 @@
 //! so `apply` must never call it.
 
 use super::{Breach, Comparison, Counts};
-use crate::evidence::evidence;
+use crate::evidence::{evidence, excess_evidence};
 use crate::policy::Gate;
 
 /// The evidence at which the leader rolls back.
@@ -45,6 +45,8 @@ pub struct Tally {
     outage: Counts,
     /// The stable subset's counts since it last recovered. They outlast its traffic.
     usual: Counts,
+    /// The canary's counts of the same period, which no outage starts over.
+    compared: Counts,
     /// Good exchanges on the canary's TCP connections, which help to show that a gate holds.
     pub(super) turns: u64,
 }
@@ -52,7 +54,8 @@ pub struct Tally {
 impl Tally {
     /// Continues from `total` at `now`.
     pub fn new(total: Comparison, now: u64) -> Self {
-        Self { total, usual: total.stable, recent_since: now, ..Self::default() }
+        let (usual, compared) = (total.stable, total.canary);
+        Self { total, usual, compared, recent_since: now, ..Self::default() }
     }
 
     /// Returns the counts so far.
@@ -68,6 +71,7 @@ impl Tally {
         self.total.add(counts);
         self.recent.add(counts);
         self.usual.add(&counts.stable);
+        self.compared.add(&counts.canary);
         let stable = self.recent.stable;
         let has_recovered = |(index, gate): (usize, &Gate)| {
             let flaw = self.stable_flaw(index, *gate);
@@ -76,7 +80,7 @@ impl Tally {
             })
         };
         if gates.iter().enumerate().any(has_recovered) {
-            (self.usual, self.total) = (stable, self.recent);
+            (self.usual, self.compared, self.total) = (stable, self.recent.canary, self.recent);
         }
     }
 
@@ -91,7 +95,8 @@ impl Tally {
         }
         let total = if is_outage && !is_suspect { Comparison::default() } else { self.total };
         let outage = if is_outage { self.recent.stable } else { Counts::default() };
-        *self = Self { outage, usual: self.usual, turns: self.turns, ..Self::new(total, now) };
+        let Self { usual, compared, turns, .. } = *self;
+        *self = Self { outage, usual, compared, turns, ..Self::new(total, now) };
     }
 
     /// Returns the worst verdict of any gate. A gate fails at the evidence `threshold`.
@@ -106,35 +111,75 @@ impl Tally {
     }
 
     /// Returns the gate that is furthest from being shown to hold, and how many more good requests
-    /// would show it.
+    /// would show it. A canary that fails like stable needs only as many as one that never fails.
     pub fn shortfall(&self, gates: &[Gate]) -> Option<(Gate, u64)> {
-        let canary = &self.total.canary;
         let lacking = gates.iter().enumerate().map(|(index, gate)| {
-            let (bad, flaw) = (canary.bad_for(index), self.stable_flaw(index, *gate));
-            let is_shown = |requests| {
-                evidence(bad, requests, self.bound_to_show(index, *gate)) <= -STEP_EVIDENCE
-                    && flaw.is_none_or(|share| bad as f64 <= share * requests as f64)
-            };
-            let (mut low, mut high) = (0, 1_u64 << 40);
-            while low < high {
-                let more = low.midpoint(high);
-                if is_shown(canary.requests.saturating_add(self.turns).saturating_add(more)) {
-                    high = more;
-                } else {
-                    low = more + 1;
-                }
-            }
-            (*gate, low)
+            let strict = self.lacking_requests(index, *gate);
+            let as_clean = clean_requests(*gate).saturating_sub(self.served());
+            (*gate, if self.keeps_up(index, *gate) { strict.min(as_clean) } else { strict })
         });
         lacking.filter(|(_, more)| *more > 0).max_by_key(|(_, more)| *more)
     }
 
-    /// Returns the canary's counts, if more of the same would never show that `gate` holds.
-    pub(super) fn lasting_breach(&self, index: usize, gate: Gate) -> Option<Breach> {
-        let (canary, flaw) = (&self.total.canary, self.stable_flaw(index, gate));
-        let breach = Breach { gate, bad: canary.bad_for(index), requests: canary.requests };
-        let bound = self.bound_to_show(index, gate).min(flaw.unwrap_or(1.0));
-        (breach.bad >= BAD_MIN && bad_share(canary, index) >= bound).then_some(breach)
+    /// Returns the canary's counts for a gate that it is not shown to meet, although it may pass.
+    pub(super) fn unproven(&self, gates: &[Gate]) -> Option<Breach> {
+        let mut all = gates.iter().copied().enumerate();
+        let (index, gate) = all.find(|(index, gate)| self.lacking_requests(*index, *gate) > 0)?;
+        Some(self.breach(index, gate))
+    }
+
+    /// Returns the counts of a canary that is worse than stable, and how many more requests would
+    /// show `gate` at its present rate of bad ones. No number would, if that is `None`.
+    pub(super) fn forecast(&self, index: usize, gate: Gate) -> Option<(Breach, Option<u64>)> {
+        let (breach, bound) = (self.breach(index, gate), self.bound_to_show(index, gate));
+        if breach.bad == 0 || self.keeps_up(index, gate) {
+            return None;
+        }
+        let (served, flaw) = (self.served(), self.stable_flaw(index, gate));
+        if breach.bad as f64 >= served as f64 * bound.min(flaw.unwrap_or(1.0)) {
+            return (breach.bad >= BAD_MIN).then_some((breach, None));
+        }
+        // At a constant rate, the evidence grows in proportion to the requests.
+        let needed = served as f64 * STEP_EVIDENCE / -evidence(breach.bad, served, bound);
+        Some((breach, Some((needed.ceil() as u64).saturating_sub(served).max(1))))
+    }
+
+    fn breach(&self, index: usize, gate: Gate) -> Breach {
+        let canary = &self.total.canary;
+        Breach { gate, bad: canary.bad_for(index), requests: canary.requests }
+    }
+
+    fn served(&self) -> u64 {
+        self.total.canary.requests.saturating_add(self.turns)
+    }
+
+    /// Returns how many more good requests would show that the canary meets `gate`.
+    fn lacking_requests(&self, index: usize, gate: Gate) -> u64 {
+        let (bad, flaw) = (self.total.canary.bad_for(index), self.stable_flaw(index, gate));
+        let bound = self.bound_to_show(index, gate);
+        least(|more| {
+            let requests = self.served().saturating_add(more);
+            evidence(bad, requests, bound) <= -STEP_EVIDENCE
+                && flaw.is_none_or(|share| bad as f64 <= share * requests as f64)
+        })
+    }
+
+    /// Returns whether stable has served enough for a comparison, and the canary is not worse. Near
+    /// a gate's bound, no amount of traffic would prove that an unchanged build meets the gate.
+    fn keeps_up(&self, index: usize, gate: Gate) -> bool {
+        let (canary, usual) = (&self.compared, &self.usual);
+        // Once stable has no traffic, nothing would correct a lucky count of its own.
+        let limit = if self.recent.stable.requests > 0 { STEP_EVIDENCE } else { RECOVERY_EVIDENCE };
+        usual.requests >= clean_requests(gate)
+            && (usual.bad_for(index) > 0 || bad_share(canary, index) < gate.bound())
+            && self.is_like_stable(canary, index, limit)
+    }
+
+    /// Returns whether stable has no outage, and the evidence that `counts` are worse than stable's
+    /// is below `limit`.
+    fn is_like_stable(&self, counts: &Counts, index: usize, limit: f64) -> bool {
+        let [own, usual] = [counts, &self.usual].map(|side| (side.bad_for(index), side.requests));
+        bad_share(&self.usual, index) <= FLAW_SHARE_MAX && excess_evidence(own, usual) < limit
     }
 
     /// Returns stable's share of bad requests, if it fails `gate` itself.
@@ -166,6 +211,11 @@ impl Tally {
         &self, counts: &Comparison, (index, gate): (usize, Gate), threshold: f64,
     ) -> GateVerdict {
         let (bad, requests) = (counts.canary.bad_for(index), counts.canary.requests);
+        if self.usual.bad_for(index) > 0
+            && self.is_like_stable(&counts.canary, index, STEP_EVIDENCE)
+        {
+            return GateVerdict::Clear;
+        }
         let breach = Breach { gate, bad, requests };
         let stable = bad_share(&counts.stable, index).max(bad_share(&self.outage, index));
         // At 100%, only the past says what stable would do.
@@ -197,4 +247,23 @@ impl Tally {
 
 fn bad_share(counts: &Counts, index: usize) -> f64 {
     counts.bad_for(index) as f64 / counts.requests.max(1) as f64
+}
+
+/// Returns how many requests show `gate`, if none is bad.
+fn clean_requests(gate: Gate) -> u64 {
+    (STEP_EVIDENCE / -(-gate.bound()).ln_1p()).ceil() as u64
+}
+
+/// Returns the least number that `is_enough`.
+fn least(is_enough: impl Fn(u64) -> bool) -> u64 {
+    let (mut low, mut high) = (0_u64, 1 << 40);
+    while low < high {
+        let middle = low.midpoint(high);
+        if is_enough(middle) {
+            high = middle;
+        } else {
+            low = middle + 1;
+        }
+    }
+    low
 }

@@ -198,9 +198,21 @@ impl Progress {
         self.tally.turns = self.tally.turns.saturating_add(turns);
     }
 
-    /// Returns the counts for `gate`, if more of the same would never show that it holds.
-    pub(crate) fn lasting_breach(&self, record: &RolloutRecord, gate: Gate) -> Option<Breach> {
-        self.tally.lasting_breach(record.spec.gates.iter().position(|own| *own == gate)?, gate)
+    /// Keeps the time until `now` from counting against a canary that has no healthy instance.
+    pub(crate) fn excuse_absence(&mut self, now: u64) {
+        self.healthy_at = now;
+    }
+
+    /// See [`Tally::forecast`].
+    pub(crate) fn forecast(
+        &self, record: &RolloutRecord, gate: Gate,
+    ) -> Option<(Breach, Option<u64>)> {
+        self.tally.forecast(record.spec.gates.iter().position(|own| *own == gate)?, gate)
+    }
+
+    /// See [`Tally::unproven`].
+    pub(crate) fn unproven(&self, record: &RolloutRecord) -> Option<Breach> {
+        self.tally.unproven(&record.spec.gates)
     }
 
     fn unfinished_step(&self, record: &RolloutRecord, now: u64) -> Option<WaitReason> {

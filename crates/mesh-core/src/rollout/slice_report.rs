@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::BodyCounts;
 use crate::evidence::{ExchangeReport, Sample};
 use crate::flow::OTHER;
 
@@ -29,6 +30,9 @@ pub struct SliceRow {
     pub stream_ends: Sample,
     /// Whether some were not timed, because the instance was warming up.
     pub is_warming_up: bool,
+    /// The bodies of the successful responses. Agents before 0.1.4 report none.
+    #[serde(default)]
+    pub bodies: BodyCounts,
 }
 
 impl SliceRow {
@@ -48,6 +52,7 @@ impl SliceRow {
             let add = |sum: &mut Self| {
                 sum.sample.add(&row.sample);
                 sum.stream_ends.add(&row.stream_ends);
+                sum.bodies.add(&row.bodies);
                 sum.is_warming_up |= row.is_warming_up;
             };
             sums.entry((labels, row.canary.clone())).and_modify(add).or_insert(row);

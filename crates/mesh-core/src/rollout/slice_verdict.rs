@@ -1,10 +1,11 @@
 //! Applies the comparison of `evidence` to one slice of a rollout's traffic.
 
 use super::ROLLBACK_EVIDENCE;
+use super::bodies::BodyCounts;
 use super::judge::{BAD_MIN, STEP_EVIDENCE};
 use crate::evidence::{
-    AttemptOutcome, Bound, Measure, OutcomeCount, Sample, Tolerance, bounds, evidence, format_time,
-    threshold,
+    AttemptOutcome, Bound, Measure, OutcomeCount, Sample, Tolerance, bounds, evidence,
+    excess_evidence, format_time, threshold,
 };
 
 /// Times are counted in buckets, which raise the slowdown by up to half. A tripled time is beyond that.
@@ -22,7 +23,7 @@ const EMPTY: Measure = Measure::Outcome(AttemptOutcome::NoContent, 0);
 /// The fewest slow exchanges that fail a slice. The first few on each route may fill a cache.
 const SLOW_MIN: u64 = 12;
 /// From this many exchanges, a slice that looks worse must not get all traffic.
-const TELLING_COUNT: u64 = 15;
+pub(super) const TELLING_COUNT: u64 = 15;
 /// If stable takes this many microseconds, connections may be shorter because the canary is faster.
 const SLOW_TURN_US: u64 = 100_000;
 
@@ -31,14 +32,24 @@ const SLOW_TURN_US: u64 = 100_000;
 pub(crate) struct Sides {
     pub(crate) stable: Sample,
     pub(crate) canary: Sample,
+    /// The response bodies of stable and of the canary.
+    pub(super) bodies: [BodyCounts; 2],
+}
+
+/// How many slices are compared. Each is another chance of a false alarm.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SliceCount {
+    pub(super) all: usize,
+    /// Those in which the canary has [`TELLING_COUNT`] exchanges.
+    pub(super) telling: usize,
 }
 
 /// How surely the canary is worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Certainty {
-    /// A few exchanges were bad. The step to 100% waits a while for more.
+    /// It looks worse, as some slices do by chance. The step to 100% waits a while for more.
     Hint,
-    /// It looks worse. The step to 100% waits.
+    /// It looks worse than chance explains in any slice. The step to 100% waits.
     Apparent,
     /// Every step waits.
     Probable,
@@ -56,15 +67,18 @@ pub(super) struct Difference {
 }
 
 impl Sides {
-    /// Returns the differences in this slice. `slices` is the number of all slices.
-    pub(super) fn differences(&self, slices: usize, is_tcp: bool) -> Vec<Difference> {
+    /// Returns the differences in this slice.
+    pub(super) fn differences(&self, slices: SliceCount, is_tcp: bool) -> Vec<Difference> {
         if !is_tcp {
             let merged = Self {
                 stable: merge_redirects(&self.stable),
                 canary: merge_redirects(&self.canary),
+                ..Self::default()
             };
             let mut found = merged.compare(slices, "requests");
-            found.extend(self.moved_redirects(slices));
+            found.extend(self.moved_redirects(slices.all));
+            let [stable, canary] = &self.bodies;
+            found.extend(canary.collapse(stable, slices.all));
             return found;
         }
         // Pools stay on stable, so its turns would hide how short its new connections are too.
@@ -78,7 +92,7 @@ impl Sides {
         found
     }
 
-    fn compare(&self, slices: usize, noun: &str) -> Vec<Difference> {
+    fn compare(&self, slices: SliceCount, noun: &str) -> Vec<Difference> {
         let mut all = bounds(&self.canary, &self.stable, TOLERANCE);
         all.retain(|bound| bound.measure != EMPTY);
         if self.canary.time.at_least(TAIL_TOLERANCE.slack_us) > 0 {
@@ -101,9 +115,8 @@ impl Sides {
             let text = self.describe(bound.measure, noun);
             Some(Difference { certainty, evidence: bound.evidence(&self.canary), text })
         };
-        let losses =
-            self.lost_refusals(slices, noun).into_iter().chain(self.lost_content(slices, noun));
-        all.into_iter().filter_map(difference).chain(losses).collect()
+        let losses = [self.lost_refusals(slices.all, noun), self.lost_content(slices.all, noun)];
+        all.into_iter().filter_map(difference).chain(losses.into_iter().flatten()).collect()
     }
 
     /// Finds a canary that redirects to where stable never does. That may be intended.
@@ -152,7 +165,7 @@ impl Sides {
         })
     }
 
-    fn certainty(&self, bound: Bound, repaired: f64, slices: usize) -> Option<Certainty> {
+    fn certainty(&self, bound: Bound, repaired: f64, slices: SliceCount) -> Option<Certainty> {
         let ((bad, count), against) =
             (bound.measure.count(&self.canary), bound.evidence(&self.canary));
         let (usual, usual_count) = bound.measure.count(&self.stable);
@@ -164,12 +177,14 @@ impl Sides {
         let is_enough = bad >= if is_time { SLOW_MIN } else { BAD_MIN };
         // Only a person can tell these from a subscription that has gone quiet.
         let is_ambiguous = bound.measure == Measure::Outcome(AttemptOutcome::Backlogged, 0);
-        if is_enough && !is_ambiguous && against >= threshold(ROLLBACK_EVIDENCE, slices) {
+        if is_enough && !is_ambiguous && against >= threshold(ROLLBACK_EVIDENCE, slices.all) {
             Some(Certainty::Clear)
-        } else if bad >= BAD_MIN && against >= threshold(STEP_EVIDENCE, slices) {
+        } else if bad >= BAD_MIN && against >= threshold(STEP_EVIDENCE, slices.all) {
             Some(Certainty::Probable)
         } else if bad >= 3 && count >= TELLING_COUNT && (against > 0.0 || may_have_tripled) {
-            Some(Certainty::Apparent)
+            let differs = excess_evidence((bad, count), (usual, usual_count))
+                >= threshold(STEP_EVIDENCE, slices.telling);
+            Some(if differs { Certainty::Apparent } else { Certainty::Hint })
         } else {
             (against > 0.0).then_some(Certainty::Hint)
         }

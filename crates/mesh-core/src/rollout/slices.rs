@@ -7,8 +7,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use super::bodies::BodyCounts;
 use super::judge::WINDOW_MS;
-use super::slice_verdict::{Certainty, Sides};
+use super::slice_verdict::{Certainty, Sides, SliceCount, TELLING_COUNT};
 use super::{SliceRow, WEIGHT_MAX};
 use crate::evidence::{AttemptOutcome, Sample};
 use crate::flow::OTHER;
@@ -73,11 +74,12 @@ impl SliceTally {
         if weight != self.weight || now.saturating_sub(self.recent_since) >= WINDOW_MS {
             self.start_window(weight, now);
         }
-        let mut stable = Sample::default();
+        let (mut stable, mut bodies) = (Sample::default(), BodyCounts::default());
         for row in rows {
             self.is_tcp = row.route.is_empty();
             if row.canary.is_none() {
                 stable.add(&row.sample);
+                bodies.add(&row.bodies);
             }
             slices_of(row).for_each(|slice| self.add_to(slice, row, now));
         }
@@ -85,13 +87,16 @@ impl SliceTally {
             if now.saturating_sub(counts.active_at) <= INSTANCE_MS {
                 counts.run.stable.add(&stable);
                 counts.recent.stable.add(&stable);
+                counts.run.bodies[0].add(&bodies);
             }
         }
     }
 
     /// Returns what speaks most against the canary, with its slice and the figures of both subsets.
     pub(crate) fn judge(&self) -> Option<(Certainty, String)> {
-        let compare = |sides: &Sides| sides.differences(self.slices.len(), self.is_tcp).into_iter();
+        let telling = self.slices.values().filter(|of| of.run.canary.count >= TELLING_COUNT);
+        let slices = SliceCount { all: self.slices.len(), telling: telling.count() };
+        let compare = |sides: &Sides| sides.differences(slices, self.is_tcp).into_iter();
         let all = self.slices.iter().flat_map(|(slice, counts)| {
             let sudden =
                 compare(&counts.recent).filter(|found| found.certainty == Certainty::Clear);
@@ -101,6 +106,11 @@ impl SliceTally {
             (found.certainty, found.evidence as i64, Reverse(*slice))
         })?;
         Some((worst.certainty, format!("{slice}: {}", worst.text)))
+    }
+
+    /// Returns all exchanges of the current minute.
+    pub(crate) fn recent(&self) -> Option<&Sides> {
+        Some(&self.slices.get(&Slice::Total)?.recent)
     }
 
     /// Returns the routes and callers that stable has served and the canary has not, busiest first.
@@ -149,7 +159,11 @@ impl SliceTally {
         if !has_room && !self.slices.contains_key(&slice) {
             return;
         }
+        let has_bodies = !matches!(slice, Slice::Streams(_));
         let counts = self.slices.entry(slice).or_default();
+        if has_bodies {
+            counts.run.bodies[usize::from(row.canary.is_some())].add(&row.bodies);
+        }
         counts.active_at = now;
         counts.has_warmup |= row.is_warming_up;
         if row.canary.is_none() {

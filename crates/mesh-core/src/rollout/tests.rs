@@ -5,6 +5,7 @@ mod generated;
 mod history;
 mod measure;
 mod outcomes;
+mod starts;
 
 use super::RolloutAction::{Abort, Pause, Promote, PromoteFull, Retry};
 use super::RolloutPhase::{Paused, Progressing, Promoted, RolledBack};

@@ -17,10 +17,12 @@ use super::{ActiveFile, MeshState, PolicyOfService};
 use crate::command::{ApplyPolicy1, Outcome, Rejected};
 use crate::feature::Feature;
 use crate::limits;
-use crate::name::{NodeName, ServiceName};
+use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::policy::egress::EgressOptions;
 use crate::policy::text::{self, CheckError, CheckMode, Diagnostic};
-use crate::policy::{Origin, PolicyFile, PolicyObject, ServiceOptions, ServicePolicy};
+use crate::policy::{
+    Origin, PolicyFile, PolicyObject, Rollout, ServiceOptions, ServicePolicy, Subset,
+};
 use crate::replicated::policy_index::Files;
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write_object};
@@ -193,12 +195,23 @@ impl MeshState {
 
     /// Writes `entries` to the index, and marks the services whose policy changed.
     fn store_index(&mut self, entries: IndexEntries) {
+        let mut started_by_command = None;
         for (name, mut entry) in entries {
             entry.rules.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             entry.limits.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             let existing = self.policy.services.get(&name);
             if let Some(existing) = existing {
                 entry.keep_discovered(existing);
+                // The index has the only copy of the subsets that `mesh rollout start` has made.
+                if let Some((new, old)) = entry.service.as_mut().zip(existing.service.as_ref())
+                    && old.subsets.keys().any(|subset| !new.subsets.contains_key(subset))
+                    && started_by_command
+                        .get_or_insert_with(|| self.services_with_releases())
+                        .contains(&name)
+                {
+                    let declared = std::mem::replace(&mut new.subsets, old.subsets.clone());
+                    new.subsets.extend(declared);
+                }
             }
             entry.modified = existing.map_or(self.revision, |existing| existing.modified);
             if existing.is_none_or(|existing| **existing != entry) {
@@ -208,6 +221,33 @@ impl MeshState {
         }
         if self.supports(Feature::PolicyEviction) {
             self.evict_services_without_policy();
+        }
+    }
+
+    /// Returns the services whose rollouts are started by a command.
+    fn services_with_releases(&self) -> BTreeSet<ServiceName> {
+        let tables = self.tables::<Rollout>().filter(|table| !table.names_subsets());
+        tables.map(|table| table.service.clone()).collect()
+    }
+
+    /// Gives `service` the subsets that its file declares, and also those of its `releases`.
+    pub(super) fn set_release_subsets(
+        &mut self, service: &ServiceName, mut releases: BTreeMap<SubsetName, Subset>,
+    ) {
+        let Some(indexed) = self.service_policy(service) else { return };
+        for object in self.objects_at(&indexed.origin) {
+            match object {
+                PolicyObject::Service(own) if own.service == *service => {
+                    releases.extend(own.subsets.clone());
+                }
+                _ => {}
+            }
+        }
+        if indexed.subsets != releases
+            && let Some(entry) = self.policy.services.get_mut(service).map(Arc::make_mut)
+            && let Some(policy) = &mut entry.service
+        {
+            (policy.subsets, entry.modified) = (releases, self.revision);
         }
     }
 

@@ -106,10 +106,14 @@ impl ClusterState {
             return;
         }
         let mut all = self.releases().clone();
+        let overtaken = match self.supports(Feature::Releases) {
+            true => ReleaseState::Superseded,
+            false => ReleaseState::Retired,
+        };
         for (service, history) in self.releases() {
             let mut ended = ReleaseHistory::clone(history);
             if !self.rollouts().contains_key(service) {
-                ended.end_rollout(self.clock);
+                ended.end_rollout(overtaken, self.clock);
             }
             if self.policy.services.contains_key(service) || self.services.contains_key(service) {
                 all.insert(service.clone(), Arc::new(ended));
@@ -123,18 +127,20 @@ impl ClusterState {
             let is_stranded = history.serving().is_some_and(|old| runs(&old.meta))
                 && !runs(&self.serving_side(record).1);
             if is_action || !is_stranded {
-                history.follow(record, &self.meta_of(service, &record.spec.from), self.clock);
+                let stable = self.meta_of(service, &record.spec.from);
+                history.supersede(record, &stable, overtaken, self.clock);
+                history.follow(record, &stable, self.clock);
             }
         }
         self.extensions.releases = all;
     }
 
-    pub(super) fn meta_of(&self, service: &ServiceName, subset: &SubsetName) -> Meta {
+    pub(crate) fn meta_of(&self, service: &ServiceName, subset: &SubsetName) -> Meta {
         let subset = self.service_policy(service).and_then(|policy| policy.subsets.get(subset));
         subset.map(|subset| subset.meta.clone()).unwrap_or_default()
     }
 
-    fn serving_side<'a>(&self, record: &'a RolloutRecord) -> (&'a SubsetName, Meta) {
+    pub(super) fn serving_side<'a>(&self, record: &'a RolloutRecord) -> (&'a SubsetName, Meta) {
         let spec = &record.spec;
         let subset = if record.phase == RolloutPhase::Promoted { &spec.to } else { &spec.from };
         (subset, self.meta_of(&spec.service, subset))
@@ -186,15 +192,13 @@ impl ClusterState {
                 })
         };
         let is_revived = |release: &&Release| {
-            matches!(
-                release.state,
-                ReleaseState::Retired | ReleaseState::Rejected | ReleaseState::Failed
-            ) && self.specs(service).any(|spec| {
-                release.includes(spec)
-                    && !is_wanted(spec)
-                    && next.sends_traffic_to(spec)
-                    && !self.sends_traffic_to(spec)
-            })
+            release.state.is_past()
+                && self.specs(service).any(|spec| {
+                    release.includes(spec)
+                        && !is_wanted(spec)
+                        && next.sends_traffic_to(spec)
+                        && !self.sends_traffic_to(spec)
+                })
         };
         let Release { subset, state, .. } = history.iter().find(is_revived)?;
         Some(format!(

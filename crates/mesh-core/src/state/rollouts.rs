@@ -145,8 +145,8 @@ impl ClusterState {
     /// Brings the records in line with the policy.
     fn sync_rollouts(&mut self) {
         let mut records = OrdMap::new();
-        for spec in self.tables::<Rollout>() {
-            let (service, mut record) = (&spec.service, self.record_for(spec));
+        for spec in self.tables::<Rollout>().filter_map(|table| self.with_subsets(table)) {
+            let (service, mut record) = (&spec.service, self.record_for(&spec));
             // A service whose table was deleted starts afresh, because it may use its labels again.
             if let Some(history) =
                 self.releases().get(service).filter(|_| self.rollouts().contains_key(service))
@@ -156,6 +156,10 @@ impl ClusterState {
             records.insert(service.clone(), Arc::new(record));
         }
         let old = std::mem::replace(&mut self.extensions.rollouts, records.clone());
+        if self.supports(Feature::Releases) {
+            let tables = Vec::from_iter(self.tables::<Rollout>().map(|it| it.service.clone()));
+            tables.iter().chain(old.keys()).for_each(|service| self.drop_past_subsets(service));
+        }
         let names = old.keys().chain(records.keys());
         let changed: BTreeSet<_> =
             names.filter(|name| old.get(*name) != records.get(*name)).collect();
@@ -164,10 +168,31 @@ impl ClusterState {
         }
     }
 
+    /// Returns `table` with the subsets of its current release, if it names none itself.
+    fn with_subsets(&self, table: &Rollout) -> Option<Rollout> {
+        let current = match table.names_subsets() {
+            true => table,
+            false => &self.rollouts().get(&table.service)?.spec,
+        };
+        Some(Rollout { from: current.from.clone(), to: current.to.clone(), ..table.clone() })
+    }
+
+    /// Removes the subsets of `service` that neither its file declares nor its rollout uses.
+    pub(super) fn drop_past_subsets(&mut self, service: &ServiceName) {
+        let Some(policy) = self.service_policy(service) else { return };
+        let (mut kept, record) = (policy.subsets.clone(), self.rollouts().get(service));
+        kept.retain(|name, _| {
+            record.is_some_and(|it| [&it.spec.from, &it.spec.to].contains(&name))
+        });
+        if kept.len() < policy.subsets.len() {
+            self.core_mut().set_release_subsets(service, kept);
+        }
+    }
+
     /// Returns the record for `spec`. A changed table starts over, except that a promoted release
     /// stays promoted, because its stable instances may be gone. That includes the previous
     /// release, when the table is reverted to it.
-    fn record_for(&self, spec: &Rollout) -> RolloutRecord {
+    pub(super) fn record_for(&self, spec: &Rollout) -> RolloutRecord {
         let old = self.rollouts().get(&spec.service);
         let canary_meta = self.meta_of(&spec.service, &spec.to);
         let mut record = RolloutRecord {
@@ -287,7 +312,7 @@ impl MeshState {
 
     /// Raises the revision of `services` and of those that route to them, whose routes contain the
     /// split for older agents.
-    fn mark_routes_to(&mut self, services: &BTreeSet<&ServiceName>) {
+    pub(super) fn mark_routes_to(&mut self, services: &BTreeSet<&ServiceName>) {
         let policies = self.policy.services.values().filter_map(|entry| entry.service.as_ref());
         let routing = policies.filter(|of| of.destinations().any(|to| services.contains(to)));
         let routing: Vec<_> = routing.map(|policy| policy.service.clone()).collect();

@@ -31,6 +31,7 @@ const ACTIONS: &[(&str, &str)] = &[
     ("gate_policy", "set gates for a policy version"),
     ("fail_policy_gate", "rolled back a policy version that failed a gate"),
     ("watch_policy", "tried policy on live requests"),
+    ("start_rollout", "started a release"),
     ("pause_rollout", "paused the rollout"),
     ("resume_rollout", "resumed the rollout"),
     ("abort_rollout", "rolled back the release"),

@@ -180,6 +180,7 @@ tables! {
     super::adoptions::Adoptions { adoptions } for Table: TableChange::Adoption(change) => change;
     super::transparency::TransparentCallers { transparent_callers };
     super::clock_steps::ClockSteps { clock_doubt };
+    super::release_starts::ReleaseStarts {} for Table: TableChange::StartRelease(start) => start;
 }
 
 impl ClusterState {

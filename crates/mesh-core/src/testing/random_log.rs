@@ -102,6 +102,7 @@ pub fn random_log(
                         tables::any_addresses(rng, &state)
                     }
                     12 if state.supports(Feature::Adoption) => tables::any_adoption(rng, &state),
+                    13 if state.supports(Feature::Releases) => tables::any_release(rng),
                     7 | 8 if state.supports(Feature::Peers) => peers::any_entry(rng, &state),
                     _ => LogEntry::Command(any_command(rng, &state, backup.as_ref()?)),
                 }

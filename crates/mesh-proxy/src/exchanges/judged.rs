@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::evidence::{AttemptOutcome, Sample};
 use mesh_core::name::ServiceName;
-use mesh_core::rollout::{CanarySplit, SliceRow};
+use mesh_core::rollout::{BodyCounts, CanarySplit, SliceRow};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_sys::sync::Unpoisoned;
 
@@ -22,6 +22,7 @@ pub(super) const HANGING: Duration = Duration::from_secs(5);
 pub(super) struct JudgedCounts {
     pub(super) sample: Sample,
     stream_ends: Sample,
+    pub(super) bodies: BodyCounts,
     is_warming_up: bool,
     /// The number of waits by their start.
     waits: BTreeMap<Instant, u64>,
@@ -90,6 +91,7 @@ impl JudgedCounts {
         let mut row = SliceRow::default();
         row.sample = std::mem::take(&mut self.sample);
         row.stream_ends = std::mem::take(&mut self.stream_ends);
+        row.bodies = std::mem::take(&mut self.bodies);
         row.is_warming_up = std::mem::take(&mut self.is_warming_up);
         row
     }

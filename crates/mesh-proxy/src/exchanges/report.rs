@@ -40,6 +40,7 @@ pub(crate) fn report(
         for (rank, (route, mut sample)) in routes.into_iter().enumerate() {
             let is_named = route.is_empty() || rank < named;
             sample.remove_unreachable();
+            sample.pause_s.get_or_insert(0);
             let route = if is_named { route } else { OTHER };
             report.push_route(src.to_owned(), dst.clone(), route.to_owned(), sample);
         }

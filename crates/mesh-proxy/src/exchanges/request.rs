@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::evidence::AttemptOutcome;
+use mesh_core::rollout::BodyCounts;
 use mesh_http::message::Fields;
 
 use super::{Period, Series, TurnTimer};
@@ -22,6 +23,8 @@ pub(crate) struct RequestTimer {
     /// Set until the first bytes of the response body.
     wait: Option<Period>,
     first_bytes_after: Option<Duration>,
+    /// When the latest part arrived, of a body that comes in several.
+    part_at: Option<Instant>,
     received: u64,
     outcome: Option<(AttemptOutcome, u8)>,
     is_stream: bool,
@@ -38,6 +41,8 @@ struct SplitRequest {
     head_after: Option<Duration>,
     status: u16,
     redirect: Option<(AttemptOutcome, u8)>,
+    media_type: usize,
+    is_encoded: bool,
 }
 
 impl RequestTimer {
@@ -48,7 +53,15 @@ impl RequestTimer {
         let split = gate.map(|gate| {
             let sent_at = Instant::now();
             series.counts().judged.get_or_insert_default().begin_wait(sent_at, Some(&gate));
-            Box::new(SplitRequest { gate, sent_at, head_after: None, status: 0, redirect: None })
+            Box::new(SplitRequest {
+                gate,
+                sent_at,
+                head_after: None,
+                status: 0,
+                redirect: None,
+                media_type: 0,
+                is_encoded: false,
+            })
         });
         let wait = Some(series.counts().begin_wait());
         Self {
@@ -56,6 +69,7 @@ impl RequestTimer {
             started_at: Instant::now().checked_sub(delayed),
             wait,
             first_bytes_after: None,
+            part_at: None,
             received: 0,
             outcome: None,
             is_stream: false,
@@ -73,13 +87,14 @@ impl RequestTimer {
 
     /// Notes the response's headers.
     pub(crate) fn observe_head(&mut self, status: u16, fields: &Fields) {
+        let kind = fields.get("content-type").unwrap_or_default();
         if let Some(split) = &mut self.split {
-            split.status = status;
+            (split.status, split.media_type) = (status, BodyCounts::type_of(kind));
+            split.is_encoded = fields.contains("content-encoding");
             let location = fields.get("location").map(String::from_utf8_lossy);
             split.redirect = location.map(|location| AttemptOutcome::redirect_to(&location));
             split.head_after = self.started_at.map(|at| at.elapsed());
         }
-        let kind = fields.get("content-type").unwrap_or_default();
         self.is_stream =
             kind.starts_with(b"application/grpc") || kind.starts_with(b"text/event-stream");
     }
@@ -95,6 +110,13 @@ impl RequestTimer {
             self.stop_hanging();
         }
         let is_whole = is_end && self.received <= WHOLE_BYTES_MAX;
+        if !is_end || self.part_at.is_some() {
+            let now = Instant::now();
+            let pause = self.part_at.replace(now).or(self.started_at).map(|at| now - at);
+            if let Some(pause) = pause.filter(|pause| pause.as_secs() > 0) {
+                self.series.counts().note_pause(pause);
+            }
+        }
         if self.wait.is_some() && !is_whole {
             self.first_bytes_after = self.started_at.map(|at| at.elapsed());
             self.stop_waiting();
@@ -141,6 +163,7 @@ impl Drop for RequestTimer {
         let mut counts = self.series.counts();
         self.wait.into_iter().for_each(|began| counts.end_wait(began));
         counts.sample.received += self.received;
+        counts.note_pause(self.part_at.map(|at| at.elapsed()).or(elapsed).unwrap_or_default());
         let time = first_bytes_after.or(elapsed).filter(|_| is_timed);
         counts.end(outcome, time);
         if let (Some(split), Some(judged)) = (&self.split, &mut counts.judged) {
@@ -155,6 +178,9 @@ impl Drop for RequestTimer {
             let is_empty = self.received == 0 && (200..300).contains(&split.status);
             let exact = exact.or(is_empty.then_some((AttemptOutcome::NoContent, 0)));
             judged.end(exact, time, Some(&split.gate));
+            if exact.is_none() && self.may_end && self.received > 0 {
+                judged.bodies.record(self.received, split.media_type, split.is_encoded);
+            }
             if is_long && outcome.is_none() && elapsed.is_some() {
                 judged.end_stream(elapsed.filter(|_| self.may_end), &split.gate);
             }

@@ -130,6 +130,8 @@ struct AllTurns {
     /// The caller's first and last write since the last reply.
     asked_at: Instant,
     sent_at: Instant,
+    /// When bytes last moved in either direction.
+    active_at: Instant,
     replies: u8,
     /// The caller's writes since the last reply, and the most that came before any reply.
     unanswered: u64,
@@ -158,6 +160,7 @@ impl AllTurns {
             wait,
             asked_at: opened_at,
             sent_at: opened_at,
+            active_at: opened_at,
             replies: 0,
             unanswered: 0,
             unanswered_max: 0,
@@ -171,6 +174,7 @@ impl AllTurns {
         let mut counts = self.series.counts();
         counts.sample.sent += bytes as u64;
         let now = Instant::now();
+        counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
         self.sent_at = now;
         self.unanswered += 1;
         if self.unanswered == 1 || bytes > PIPELINED_BYTES_MAX {
@@ -202,6 +206,8 @@ impl AllTurns {
     fn received(&mut self, bytes: usize) {
         let mut counts = self.series.counts();
         counts.sample.received += bytes as u64;
+        let now = Instant::now();
+        counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
         let requests = std::mem::take(&mut self.unanswered);
         let is_late = (requests > 1 || self.backlog.is_some())
             && Backlog::is_late(&mut self.backlog, self.asked_at.elapsed(), requests, bytes as u64);
@@ -209,7 +215,7 @@ impl AllTurns {
             self.unanswered_max = self.unanswered_max.max(requests);
             self.replies = self.replies.saturating_add(1);
             end_wait(&mut counts, self.wait.take());
-            let waited = self.sent_at.elapsed();
+            let waited = now - self.sent_at;
             let outcome = is_late.then_some((AttemptOutcome::Backlogged, 0));
             counts.end(outcome, Some(waited + std::mem::take(&mut self.lead)));
             if let Some(judged) = &mut counts.judged {

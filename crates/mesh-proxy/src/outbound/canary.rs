@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use mesh_core::name::ServiceName;
+use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::resource::HashKey;
 use mesh_http::message::{Fields, Response};
 use mesh_traffic::balance::split_mix;
+use mesh_traffic::retry::Outcome;
 
 use super::CallerIdentity;
 use super::attempt::outcome_of;
@@ -14,7 +15,7 @@ use super::sticky::SessionAffinity;
 use crate::body::ProxyBody;
 use crate::error::{ERROR_HEADER, RequestError};
 use crate::upstream::binding::BoundConnection;
-use crate::upstream::endpoints::balance_of;
+use crate::upstream::endpoints::{PickParams, balance_of};
 use crate::worker::Worker;
 
 /// Sends the request to the stable subset or the canary, if its backend has a rollout. A session
@@ -42,6 +43,23 @@ pub(super) fn split(
     let draw = || key.map_or_else(|| worker.balancer.draw(), |key| split_mix(split_mix(!key)));
     let RouteDecision { snapshot, service, subset, gate_probe, .. } = decision;
     *gate_probe = worker.shared.config.canaries().split(snapshot, service, subset, key, draw);
+}
+
+/// Turns `candidates` to the `stable` subset once, if an attempt with `outcome` has not reached the
+/// canary. That costs no retry, because the request might as well have gone to stable at once.
+#[cold]
+pub(super) fn fall_back<'a>(
+    worker: &Worker, candidates: &mut PickParams<'a>, stable: &mut Option<&'a SubsetName>,
+    outcome: Outcome,
+) -> bool {
+    let other = PickParams { subset: *stable, ..*candidates };
+    let is_unsent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
+    let is_turned = is_unsent && stable.take().is_some() && worker.pick(&other, &[]).is_some();
+    if is_turned {
+        worker.shared.resilience.metrics.retried(&other.endpoints.service, outcome);
+        *candidates = other;
+    }
+    is_turned
 }
 
 /// Counts a request as its caller saw it. The mesh's own denials are failures here, because they

@@ -17,6 +17,7 @@ use mesh_traffic::retry;
 use mesh_traffic::retry::{NOT_SENT_ATTEMPTS_MAX, Outcome};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::canary::fall_back;
 use super::instance::{Destination, InstanceTarget};
 use super::relays::blame_gateway;
 use super::retry::permit_error;
@@ -364,12 +365,15 @@ async fn connect_with_retries(
     let may_choose = decision.instance.is_none() && dialed.is_none();
     let policy = decision.resilience().retry.as_deref().filter(|_| may_choose);
     let is_external = external.is_some();
-    let attempts = Attempts { worker, source, decision, pick_params, dialed, policy, is_external };
+    let mut attempts =
+        Attempts { worker, source, decision, pick_params, dialed, policy, is_external };
     if let Some(policy) = policy {
         worker.shared.resilience.get_or_create(service).budget.earn(policy.budget_percent);
     }
     let (mut tried, mut last_error, mut previous) = (Vec::new(), None, None);
-    for number in 0..policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1) {
+    let mut stable = decision.gate_probe.as_ref().and_then(|probe| probe.stable_fallback());
+    let mut number = 0;
+    while number < policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1) {
         if previous.is_some_and(|outcome| !attempts.pay_for_retry(number - 1, outcome)) {
             break;
         }
@@ -385,15 +389,17 @@ async fn connect_with_retries(
         if let Some(outcome) = previous {
             worker.shared.resilience.metrics.retried(service, outcome);
         }
-        let (error, outcome) = match attempts.connect(number, endpoint).await {
+        let is_retry = last_error.is_some();
+        let (error, outcome) = match attempts.connect(is_retry, endpoint).await {
             Ok(established) => return Ok(established),
             Err(failure) => failure,
         };
-        (last_error, previous) = (Some(error), outcome);
-        if previous.is_none() {
-            break;
-        }
+        last_error = Some(error);
+        let Some(outcome) = outcome else { break };
         tried.push(endpoint);
+        if !fall_back(worker, &mut attempts.pick_params, &mut stable, outcome) {
+            (number, previous) = (number + 1, Some(outcome));
+        }
     }
     Err(last_error.unwrap_or_else(no_endpoint))
 }
@@ -445,7 +451,7 @@ impl<'a> Attempts<'a> {
 
     /// Like `connect_to`, and records what the result tells about `endpoint`.
     async fn connect(
-        &self, number: u32, endpoint: &Endpoint,
+        &self, is_retry: bool, endpoint: &Endpoint,
     ) -> Result<EstablishedStream, (RequestError, Option<Outcome>)> {
         let Self { worker, source, decision, .. } = *self;
         let service = &decision.service;
@@ -479,7 +485,7 @@ impl<'a> Attempts<'a> {
             attempt.finish(outcome);
         }
         let (stream, mut flags) = (connected?, RequestFlags::default());
-        if number > 0 {
+        if is_retry {
             flags.add(RequestFlags::RETRIED);
         }
         if outlier.is_some() && resilience().has_ejections() {

@@ -11,13 +11,13 @@ use crate::worker::Worker;
 
 /// Records a TCP connection.
 pub(super) fn record_connection(worker: &Worker, source: &CallerIdentity, routes: &RouteTable) {
-    record(worker, source, (routes, &DecisionStage::Route), None);
+    record(worker, source, (routes, &DecisionStage::Route), &[], None);
 }
 
-/// Records `request` before any route has changed it.
+/// Records `request` before any route has changed it. `hosts` are those of its site.
 pub(super) fn record(
     worker: &Worker, source: &CallerIdentity, (routes, stage): (&RouteTable, &DecisionStage),
-    request: Option<&NormalizedRequest>,
+    hosts: &[String], request: Option<&NormalizedRequest>,
 ) {
     let service = &routes.service;
     let sample = KindSample {
@@ -32,7 +32,7 @@ pub(super) fn record(
         }),
         denied: false,
     };
-    let matchers = || routes.matchers();
+    let matchers = || routes.matchers().with_hosts(hosts);
     if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
         let headers =
             request.headers(|| routes.is_of_site() || routes.inspector().trusts_proxy(&source.id));

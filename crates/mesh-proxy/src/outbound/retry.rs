@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::CallerIdentity;
 use super::attempt::{AttemptDeadline, FailedAttempt, outcome_of};
 use super::attempt_log::{AttemptLog, AttemptedEndpoint};
+use super::canary::fall_back;
 use super::routing::RouteDecision;
 use crate::body::{ProxyBody, Replay};
 use crate::error::RequestError;
@@ -272,14 +273,15 @@ impl<'a> OutboundRequest<'a> {
             external =
                 Some(Box::pin(self.resolve_external_endpoints(routes, retryable_body)).await?);
         }
-        let pick_params = &self.pick_params(external.as_ref())?;
-        self.prepare_retries(pick_params, retryable_body, attempts);
+        let mut candidates = self.pick_params(external.as_ref())?;
+        let mut stable = self.decision.gate_probe.as_ref().and_then(|it| it.stable_fallback());
+        self.prepare_retries(&candidates, retryable_body, attempts);
         let upload = self.plan_upload(head, retryable_body);
-        let mut tried: Vec<&Endpoint> = Vec::new();
+        let (mut tried, mut retries): (Vec<&Endpoint>, _) = (Vec::new(), 0);
         let (mut last_error, mut retryable_response) = (None, None);
         let mut metered = self.tag_if_metered(head);
         for number in 0.. {
-            let port = head.target.port;
+            let (port, pick_params) = (head.target.port, &candidates);
             let Some(endpoint) = self.pick(pick_params, port, &mut tried) else { break };
             let Some(body) = retryable_body.take() else { break };
             // There is another attempt, so the previous response is no longer needed.
@@ -314,10 +316,15 @@ impl<'a> OutboundRequest<'a> {
                 }
             };
             tried.push(endpoint);
-            let failure = (number, outcome, retryable_response.as_ref());
-            let retry =
-                self.plan_retry(failure, (head, retryable_body), (pick_params, &tried), attempts);
-            match retry {
+            let mut turns = |it| fall_back(self.worker, &mut candidates, &mut stable, it);
+            if let Some(outcome) = outcome.filter(|it| retryable_body.is_sendable() && turns(*it)) {
+                attempts.record_retry(outcome);
+                mark_retry(head, outcome, None);
+                continue;
+            }
+            let (failure, params) = ((retries, outcome, retryable_response.as_ref()), &candidates);
+            retries += 1;
+            match self.plan_retry(failure, (head, retryable_body), (params, &tried), attempts) {
                 Some(Duration::ZERO) => {}
                 Some(pause) => sleep(pause).await,
                 None => break,
@@ -327,8 +334,7 @@ impl<'a> OutboundRequest<'a> {
             retryable_response.ok_or_else(|| last_error.unwrap_or_else(|| self.no_endpoint()));
         self.report_outcome(metered, (head, attempts), result.as_ref());
         // A fallback service has not seen the request.
-        head.fields.remove(headers::RETRY);
-        head.fields.remove(headers::REQUEST_ID);
+        [headers::RETRY, headers::REQUEST_ID].into_iter().for_each(|it| head.fields.remove(it));
         result.map(|response| self.apply_body_timeouts(response, upload))
     }
 

@@ -184,6 +184,7 @@ pub(super) async fn route_request(
             worker,
             source,
             (&routes, &DecisionStage::Route),
+            &[],
             Some(normalized),
         );
     }

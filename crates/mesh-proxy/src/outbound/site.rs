@@ -96,7 +96,8 @@ impl<'a> SiteRequest<'a> {
         &self, worker: &Worker, source: &CallerIdentity, request: &NormalizedRequest,
     ) {
         let stage = DecisionStage::Site(self.site.name.clone());
-        super::recording::record(worker, source, (&self.site.routes, &stage), Some(request));
+        let (routes, hosts) = (&self.site.routes, &self.site.hosts);
+        super::recording::record(worker, source, (routes, &stage), hosts, Some(request));
     }
 
     /// Returns the names of the site and of the user.

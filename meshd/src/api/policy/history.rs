@@ -5,9 +5,12 @@ use std::collections::BTreeSet;
 use mesh_core::api::{ConfirmRequest, PolicyHistory, RollbackRequest, VersionInfo, VersionTexts};
 use mesh_core::command::{CommandKind, EndTrial1};
 use mesh_core::limits::POLICY_VERSIONS_PAGE_MAX;
+use mesh_core::policy::PolicyFile;
 use mesh_core::state::{MeshState, PolicyTexts, undo};
+use mesh_core::trust::{Principal, may_write_object};
 
 use super::diff::diff;
+use super::ownership::may_write_file;
 use super::{
     ChangeKind, MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, empty_targets,
     latest_state, parse, propose_version,
@@ -75,22 +78,35 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
     let message = if message.is_empty() { format!("back to v{version}") } else { message };
     // Pin the version, so that a concurrent change is not undone by accident.
     let expected = Some(expected.unwrap_or(state.policy.version));
-    let change = move |state: &MeshState| rollback_change(state, version, expected, message);
+    let by = api_request.principal.clone();
+    let change = move |state: &MeshState| rollback_change(state, version, (expected, message), &by);
     apply_change(api_request, state, (dry_run, confirm_seconds), change).await
 }
 
-/// Returns the change that restores the files of `version`.
+/// Returns the change that restores the files of `version`. Other teams' files stay as they are,
+/// unless `by` has none to restore. The change is then refused later.
 pub(super) fn rollback_change(
-    state: &MeshState, version: u64, expected: Option<u64>, message: String,
+    state: &MeshState, version: u64, (expected, message): (Option<u64>, String), by: &Principal,
 ) -> Result<PolicyChange, Failure> {
     let (current, target) = (state.texts(), texts_at(state, version)?);
     let differs = target.iter().filter(|(name, text)| current.get(*name) != Some(*text));
     let owned = |(name, text): (&&str, &&str)| ((*name).to_owned(), (*text).to_owned());
     let files: Vec<_> = differs.map(owned).collect();
     let gone = current.keys().filter(|name| !target.contains_key(*name));
-    let remove = gone.map(|name| (*name).to_owned()).collect();
-    let files = parse(files.into_iter())?;
-    let warnings = empty_targets::warnings(state, &files);
+    let mut remove = Vec::from_iter(gone.map(|name| (*name).to_owned()));
+    let (mut files, mut warnings) = (parse(files.into_iter())?, Vec::new());
+    let is_own_name = |name: &String| {
+        state.policy.files.get(name).is_none_or(|active| may_write_file(state, by, active))
+    };
+    let is_own = |file: &PolicyFile| {
+        is_own_name(&file.name) && file.objects.iter().all(|object| may_write_object(by, object))
+    };
+    if files.iter().any(is_own) || remove.iter().any(is_own_name) {
+        let others = files.extract_if(.., |file| !is_own(file)).map(|file| file.name);
+        let others = others.chain(remove.extract_if(.., |name| !is_own_name(name)));
+        warnings.extend(others.map(|name| format!("{name} is another team's, and stays as it is")));
+    }
+    warnings.extend(empty_targets::warnings(state, &files));
     Ok(PolicyChange { expected, files, remove, message, warnings, kind: ChangeKind::Rewrite })
 }
 

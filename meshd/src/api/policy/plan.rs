@@ -58,20 +58,24 @@ pub(in crate::api) async fn plan(request: &ApiRequest) -> Result<HandlerResponse
             may_write(&principal, &target.service)
                 || live.own_service(caller).is_some_and(|caller| may_write(&principal, caller))
         };
-        let replay = in_time(|is_overdue| {
+        let mut replay = in_time(|is_overdue| {
             let options = ReplayOptions { since, watched_since, is_visible, is_overdue };
             plan::replay(&comparison, &history, &options)
         })?;
         let seen = Observations::new(&live, &history, &coverage).with_flows(&minutes, &ten_seconds);
-        let seen = seen.with_instances(exchanges.served());
+        let seen = seen.with_instances(exchanges.served()).with_peaks(exchanges.peaks());
+        plan::excuse_refused(&mut replay, &seen);
         let mut extras = PlanExtras::default();
         extras.gains =
             Feature::AccessGains.is_supported_at(level).then(|| plan::gains(&comparison));
         (extras.findings, extras.shares) = (plan::review(&comparison, &seen), shares);
-        let not_replayed =
-            extras.findings.iter().map(|one| format!("{} ({})", one.id, one.message)).collect();
+        let grouped = plan::grouped_findings(extras.findings.clone());
+        let not_replayed = grouped.iter().map(|it| format!("{} ({})", it.id, it.message)).collect();
         extras.findings.extend(plan::replay_findings(&replay, &coverage));
         extras.findings.sort_by_key(|finding| finding.verdict);
+        if !Feature::NarrowFindings.is_supported_at(level) {
+            extras.findings = plan::grouped_findings(extras.findings);
+        }
         let response = PlanResponse {
             verdict: extras.findings.first().map_or(PlanVerdict::Passes, |worst| worst.verdict),
             dry_run,
@@ -126,7 +130,7 @@ async fn prepare(request: &ApiRequest, planned: PlannedChange) -> Result<Candida
                 change_from_request(&apply, &state, &principal, &OnceLock::new())?
             }
             PlannedChange::Rollback(version) => {
-                rollback_change(&state, version, None, String::new())?
+                rollback_change(&state, version, (None, String::new()), &principal)?
             }
         };
         let Diff { added, changed, removed } = validate_change(&state, &mut change, &principal)?;

@@ -63,10 +63,13 @@ async fn every_apply_creates_a_restorable_version() {
         (plan.version, plan.added, plan.changed.len()),
         (3, vec!["service.pay-eu".into()], 1)
     );
-    // A rollback needs write permission on the files that differ.
+    // A rollback leaves other teams' files alone, and is refused if only those differ.
     let role = |glob: &str| Role::Operator { services: vec![glob.parse().unwrap()] };
     let operator = world.with_role(role("pay-*")).await;
-    let refused = operator.rollback_policy(&rollback_to(2)).await.unwrap_err();
+    let own = RollbackRequest { dry_run: true, ..rollback_to(2) };
+    let own = operator.rollback_policy(&own).await.unwrap();
+    assert_eq!((own.added, own.changed), (vec!["service.pay-eu".into()], Vec::new()));
+    let refused = operator.rollback_policy(&rollback_to(1)).await.unwrap_err();
     assert!(refused.has_code("forbidden"), "{refused}");
     let done = admin.rollback_policy(&rollback_to(2)).await.unwrap();
     assert_eq!((done.version, texts(admin, 4).await), (4, texts(admin, 2).await));

@@ -36,7 +36,7 @@ impl Review<'_> {
             };
             let id = format!("egress/{}/{host}", caller_name(self.before, caller));
             let message = format!("connections like {} recorded ones would {fate}", dialed.count);
-            self.findings.borrow_mut().insert(id.clone(), PlanFinding { id, verdict, message });
+            self.report(PlanFinding::new(id, verdict, message));
         }
     }
 }

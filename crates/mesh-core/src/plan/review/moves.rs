@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use placement::{Destination, Placer, Shares};
 
 use super::Review;
-use crate::api::PlanVerdict;
+use crate::api::{PlanFinding, PlanVerdict};
 use crate::evidence::{AttemptOutcome, Bound, Measure, Sample, Tolerance, bounds};
 use crate::flow::template;
 use crate::name::ServiceName;
@@ -117,7 +117,10 @@ impl Review<'_> {
         for moved in &moves {
             for gaining in moved.gaining.chunk_by(|a, b| a.service == b.service) {
                 if let Some((verdict, message)) = check.judge(moved, gaining) {
-                    self.report(format!("{table}/to.{}", gaining[0].service), verdict, message);
+                    let (id, kind) =
+                        (format!("{table}/to.{}", gaining[0].service), &moved.kinds[0]);
+                    let finding = PlanFinding::new(id, verdict, message);
+                    self.report(finding.narrowed(&kind.method, &kind.path));
                 }
             }
         }

@@ -421,8 +421,9 @@ impl RoutePair<'_> {
         let is_shorter =
             |new: Option<u64>, old: Option<u64>| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
         let key = self.key("idle_timeout", |of| of.resilience.idle_timeout_ms == *idle_timeout_ms);
-        let why = "the pauses of responses and connections are not measured";
-        check.unknown(&key, is_shorter(*idle_timeout_ms, old.idle_timeout_ms), why);
+        check.judge(&key, is_shorter(*idle_timeout_ms, old.idle_timeout_ms), |traffic| {
+            judge::idle(traffic, idle_timeout_ms.unwrap_or(u64::MAX))
+        });
         let key =
             self.key("stream_timeout", |of| of.resilience.stream_timeout_ms == *stream_timeout_ms);
         let why = "the duration of responses and connections is not measured";

@@ -228,7 +228,7 @@ fn check_guards(check: &TableCheck<'_>, old: &Resilience, new: &Resilience, is_h
     });
     let is_lower = old.is_none_or(|old| *max_connections < old.max_connections);
     check.judge("circuit.max_connections", !is_http && is_lower, |traffic| {
-        judge::concurrency(traffic, *max_connections)
+        judge::connections(traffic, *max_connections)
     });
     let opening = old.map(|old| (old.open_percent, old.open_calls, old.open_ms, old.probes));
     let is_changed = opening != Some((*open_percent, *open_calls, *open_ms, *probes));

@@ -224,8 +224,7 @@ impl Review<'_> {
     }
 
     pub(super) fn unknown(&self, id: String, why: &str) {
-        let finding =
-            PlanFinding { id: id.clone(), verdict: PlanVerdict::Unknown, message: why.to_owned() };
+        let finding = PlanFinding::new(id.clone(), PlanVerdict::Unknown, why.to_owned());
         self.findings.borrow_mut().insert(id, finding);
     }
 }

@@ -23,8 +23,12 @@ pub(super) fn read(
 ) -> Option<(PolicyObject, ProxyOptions)> {
     reader.keys_and(table, &ROLLOUT, RolloutOptions::names());
     let rollout_keys = Some(RolloutOptions::read(reader, table)).filter(KeyTable::has_keys);
-    let from: Option<SubsetName> = reader.required_name(table_name, table, "from", "v1");
-    let to: Option<SubsetName> = reader.required_name(table_name, table, "to", "v2");
+    let names_subsets = table.get("from").or(table.get("to")).is_some();
+    let [from, to]: [Option<SubsetName>; 2] =
+        [("from", "v1"), ("to", "v2")].map(|(key, example)| match names_subsets {
+            true => reader.required_name(table_name, table, key, example),
+            false => "release".parse().ok(),
+        });
     if let Some(value) = table.get("to").filter(|_| to.is_some() && to == from) {
         reader.mismatch::<()>("to", value, "a subset other than from");
     }
@@ -102,13 +106,20 @@ impl PolicyTable for Rollout {
     }
 
     fn summary(&self) -> String {
-        format!("from {} to {}", self.from, self.to)
+        match self.names_subsets() {
+            true => format!("from {} to {}", self.from, self.to),
+            false => "started by command".to_owned(),
+        }
     }
 
     fn print(&self, out: &mut String) {
         let Self { service, from, to, steps, every_ms, gates, approve, origin: _ } = self;
+        out.push_str(&format!("[rollout.{service}]\n"));
+        if self.names_subsets() {
+            out.push_str(&format!("from = \"{from}\"\nto = \"{to}\"\n"));
+        }
         out.push_str(&format!(
-            "[rollout.{service}]\nfrom = \"{from}\"\nto = \"{to}\"\nsteps = {}\nevery = \"{}\"\ngates = {}\n",
+            "steps = {}\nevery = \"{}\"\ngates = {}\n",
             percentages(steps),
             format_duration(*every_ms),
             strings(gates),
@@ -121,6 +132,10 @@ impl PolicyTable for Rollout {
     fn check(&self, policy: &dyn CheckContext) -> Vec<String> {
         let Self { service, from, to, .. } = self;
         let mut errors = Vec::new();
+        if !self.names_subsets() {
+            let text = format!("rollout.{service} needs its service: add [service.{service}]");
+            return policy.service(service).map_or(vec![text], |_| errors);
+        }
         let metas = [from, to].map(|name| {
             let subset = policy.service(service).and_then(|table| table.subsets.get(name));
             if subset.is_none() {

@@ -4,6 +4,7 @@ use super::*;
 use crate::evidence::AttemptOutcome::{
     Abandoned, ClientError, Dropped, GrpcStatus, Hanging, Reset, ServerError,
 };
+use crate::evidence::{InstanceReadings, Sample};
 use crate::policy::RolloutOptions;
 use crate::rollout_analysis::CanaryAnalysis;
 
@@ -191,6 +192,116 @@ fn good_canaries_with_many_routes_and_a_warmup_are_promoted() {
         is_stopped.then(|| println!("{seed}: {traffic:?} {}", end.message)).is_some()
     };
     assert!((1..=100).filter(is_stopped).count() <= 1);
+}
+
+/// Returns how many of the `seeds` release an unchanged build in over twice the planned time.
+fn late_unchanged_builds(seeds: std::ops::Range<u64>) -> usize {
+    const PLANNED_MS: u64 = 3 * 120_000;
+    let state = cluster(&KEYS.replace("60s", "120s"));
+    let is_late = |seed: &u64| {
+        let rng = &mut TestRng(*seed + 1);
+        let routes = choose(rng, &[1, 5, 30, 120, 500]);
+        let traffic = Traffic { rate: choose(rng, &[5, 10, 30]), ..random_traffic(rng, routes) };
+        let errors = choose(rng, &[0.0, 0.002, 0.006, 0.009, 0.011, 0.015, 0.02, 0.03]);
+        let end = Simulation::new(&state).run(rng, traffic, |request| {
+            ((request.chance < errors).then_some((ServerError, 0)), 1.0)
+        });
+        let is_late = end.record.phase != Promoted || end.now > 2 * PLANNED_MS;
+        is_late.then(|| println!("{seed}: {traffic:?} {errors} {} {}", end.now, end.message));
+        is_late
+    };
+    seeds.filter(is_late).count()
+}
+
+#[test]
+fn sample_of_unchanged_builds_is_promoted_in_time() {
+    assert_eq!(late_unchanged_builds(0..12), 0);
+}
+
+#[test]
+fn unchanged_builds_are_promoted_within_twice_the_planned_time() {
+    let late = late_unchanged_builds(100..500);
+    println!("{late} of 400 were late");
+    assert!(late <= 4);
+}
+
+#[test]
+fn drained_canary_is_not_rolled_back_for_its_absence() {
+    let (mut state, absent) = (cluster(KEYS), Capacity { canary: 0, ..HEALTHY });
+    act(&mut state, Promote);
+    let mut drained = state.clone();
+    let node = std::sync::Arc::make_mut(drained.core_mut().nodes.get_mut("a").unwrap());
+    node.drained = Some(Default::default());
+    for (state, expected) in [(state, Some(Abort)), (drained, None)] {
+        let (record, mut analysis) = (record(&state), CanaryAnalysis::new(&record(&state), 0));
+        assert_eq!(analysis.decide(&state, &record, absent, 60_000).action, expected);
+    }
+}
+
+#[test]
+fn estimate_of_the_wait_is_at_the_observed_rate() {
+    let (mut simulation, mut estimate) = (Simulation::new(&cluster(KEYS)), None);
+    let both = Comparison { stable: counts(1_000, 0), canary: counts(1_000, 9) };
+    while simulation.record.step < 3 {
+        simulation.report(both, Vec::new());
+        let (message, served) = (&simulation.message, simulation.analysis.counts().canary.requests);
+        let words = message.strip_prefix("waiting for traffic: about ");
+        let more = words.and_then(|words| words.split(' ').next()?.parse::<u64>().ok());
+        estimate = estimate.or(more.map(|more| served + more));
+    }
+    let served = simulation.analysis.counts().canary.requests;
+    assert!(estimate.unwrap().abs_diff(served) <= 1_000, "{estimate:?}, {served}");
+}
+
+#[test]
+fn failing_calls_crashes_and_shared_harm_hold_a_canary_that_answers_well() {
+    let sample = |bad, outcome| {
+        let mut sample = Sample { count: 200 - bad, ..Sample::default() };
+        sample.record((outcome, 0), bad);
+        sample
+    };
+    let calls = |before, recent| {
+        let mut signals = ServiceSignals::default();
+        signals.before.calls.insert(name("db"), sample(before, ServerError));
+        signals.recent.calls.insert(name("db"), sample(recent, ServerError));
+        signals
+    };
+    let troubles = |all: &[(&str, u32, u32)]| {
+        let readings = all.iter().map(|(instance, restarts, kills)| {
+            let mut readings = InstanceReadings::new(name("orders"), name(instance));
+            (readings.restarts, readings.oom_kills) = (*restarts, *kills);
+            (name("a"), readings)
+        });
+        ServiceSignals { troubles: readings.collect(), ..ServiceSignals::default() }
+    };
+    let served = |bad| {
+        let mut signals = ServiceSignals::default();
+        signals.before.served = sample(bad, ClientError);
+        signals
+    };
+    // The signals, the shares of 4xx responses of stable and canary, and what holds the rollout.
+    for (signals, missing, reason) in [
+        (calls(0, 100), [0.0; 2], Some("calls to db fail")),
+        (calls(90, 100), [0.0; 2], None),
+        (troubles(&[("two", 1, 1)]), [0.0; 2], Some("a/two was killed for memory")),
+        (troubles(&[("two", 1, 0), ("two", 1, 0)]), [0.0; 2], Some("has restarted 2 times")),
+        (troubles(&[("two", 1, 0), ("one", 5, 5)]), [0.0; 2], None),
+        (troubles(&[("two", 3, 3), ("one", 2, 2)]), [0.0; 2], None),
+        (served(0), [0.4; 2], Some("both versions have more 4xx responses")),
+        (served(80), [0.4; 2], None),
+        (served(0), [0.4, 0.0], None),
+    ] {
+        let mut simulation = Simulation::new(&cluster(KEYS));
+        simulation.analysis.signals = signals;
+        let traffic = Traffic { rate: 30, routes: 1, spread: 1.0 };
+        let end = simulation.run(&mut TestRng(1), traffic, |request| {
+            let is_missing = request.chance < missing[usize::from(request.is_canary)];
+            (is_missing.then_some((ClientError, 0)), 1.0)
+        });
+        let phase = if reason.is_some() { Progressing } else { Promoted };
+        assert_eq!(end.record.phase, phase, "{reason:?}: {}", end.message);
+        assert!(end.message.contains(reason.unwrap_or_default()), "{}", end.message);
+    }
 }
 
 #[test]

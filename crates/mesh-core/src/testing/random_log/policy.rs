@@ -29,6 +29,9 @@ pub(super) fn any_apply(rng: &mut TestRng, state: &ClusterState) -> CommandKind 
         // The next release of a rollout.
         text = text.replace("v = \"2\"", "v = \"3\"");
     }
+    if level >= Feature::Releases.level() && rng.below(2) == 0 {
+        text = text.replace("from = \"v1\"\nto = \"v2\"\n", "");
+    }
     if rng.below(4) == 0 {
         text = text.replace("[defaults]", "[defaults]\nprotocol = \"http\"");
     }

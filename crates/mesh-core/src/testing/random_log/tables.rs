@@ -18,7 +18,7 @@ use crate::group::{GroupSettings, JoinProof, JwtJoinRule};
 use crate::hash::sha256;
 use crate::jwt_issuer::{JwtKey, JwtKeyChange, JwtKeyState};
 use crate::policy::{DiscoveredEndpoint, GateSet};
-use crate::rollout::{RolloutAction, RolloutChange1};
+use crate::rollout::{ReleaseStart, RolloutAction, RolloutChange1};
 use crate::secret::{CertificateSummary, PendingChallenge, SecretId, SecretMeta};
 use crate::state::ClusterState;
 use crate::testing::groups::{group_settings, group_token};
@@ -259,6 +259,14 @@ fn managed_meta() -> SecretMeta {
         last_error: Some(text()),
         retry_at: Some(START),
     }
+}
+
+pub(super) fn any_release(rng: &mut TestRng) -> LogEntry {
+    let meta = [("v".to_owned(), rng.pick(&["1", "2", "3"]).to_owned())].into();
+    let start = ReleaseStart::new(name("shop"), meta, "a reason".to_owned());
+    let mut entry = TableChange::StartRelease(start).proposed_by(admin(), None);
+    entry.set_time(START);
+    entry
 }
 
 fn any_rollout(rng: &mut TestRng, state: &ClusterState) -> Proposal {

@@ -194,7 +194,7 @@ impl InFlight {
     pub(crate) fn set_gate_probe(
         &mut self, probe: Option<&Arc<GateProbe>>, endpoint: &mesh_core::resource::Endpoint,
     ) -> Option<Arc<GateAttempt>> {
-        self.gate = Some(GateAttempt::begin(probe?, endpoint));
+        self.gate = Some(GateAttempt::begin(probe.filter(|it| it.covers(endpoint))?, endpoint));
         self.gate.clone()
     }
 

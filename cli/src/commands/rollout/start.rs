@@ -1,0 +1,217 @@
+//! `mesh rollout start` and `mesh rollout undo`: a whole release in one command.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::api::{PrepareRolloutRequest, RolloutRequest};
+use mesh_core::api_routes::route;
+use mesh_core::name::ServiceName;
+use mesh_core::policy::Meta;
+use mesh_core::rollout::{ReleaseStart, ReleaseState, RolloutAction, RolloutPhase};
+use mesh_net::client::Client;
+
+use super::watch::{EXIT_NEEDS_APPROVAL, EXIT_UNFINISHED, Watch, WatchEnd};
+use super::{capacity, fetch, find, releases, render};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::time::parse_duration;
+
+/// Release a build step by step, and wait for the result
+#[derive(Args)]
+#[command(after_help = "\
+The service needs a [rollout.NAME] table without `from` and `to`. Whatever serves is the stable \
+version. Running the command again for the same build follows its release.
+
+Exits with 0 if the build is promoted, 1 if it is rolled back or COMMAND fails, 4 if it fails to \
+start, 5 if another build supersedes it, 6 if it waits for approval, and 7 after --max-wait.
+
+Examples:
+  mesh rollout start orders --meta build=43
+  mesh rollout start orders --meta build=43 -- ansible-playbook deploy.yml -e build=43")]
+#[command(mut_arg("meta", |arg| arg.required(true).env("MESH_ROLLOUT_START_META")))]
+#[command(mut_arg("max_wait", |arg| arg.env("MESH_ROLLOUT_START_MAX_WAIT")))]
+#[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_START_MESSAGE")))]
+pub(crate) struct StartArgs {
+    #[command(flatten)]
+    release: ReleaseArgs,
+}
+
+/// Go back to an earlier build, as soon as that is healthy
+#[derive(Args)]
+#[command(after_help = "\
+Without --meta, ends a running release, or else returns to the build that served before. The gates \
+do not apply. The build's instances or pools must still be registered, unless COMMAND deploys them.
+
+Examples:
+  mesh rollout undo orders
+  mesh rollout undo orders --meta build=41 -- ansible-playbook deploy.yml -e build=41")]
+#[command(mut_arg("meta", |arg| arg.env("MESH_ROLLOUT_UNDO_META")))]
+#[command(mut_arg("max_wait", |arg| arg.env("MESH_ROLLOUT_UNDO_MAX_WAIT")))]
+#[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_UNDO_MESSAGE")))]
+pub(crate) struct UndoArgs {
+    #[command(flatten)]
+    release: ReleaseArgs,
+}
+
+#[derive(Args)]
+struct ReleaseArgs {
+    /// Service to release
+    service: ServiceName,
+    /// Metadata that the build's instances have, such as build=43; repeat for more
+    #[arg(long, value_parser = parse_pair, value_name = "NAME=VALUE")]
+    meta: Vec<(String, String)>,
+    /// Stop waiting after this long, such as 1h; the release continues
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    max_wait: Option<Duration>,
+    /// Reason, for the audit log
+    #[arg(long, short)]
+    message: Option<String>,
+    /// Command that deploys the build; it runs once the traffic is kept on the stable version
+    #[arg(last = true, value_name = "COMMAND")]
+    deploy: Vec<OsString>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected a key and a value, such as build=43")]
+struct InvalidPair;
+
+fn parse_pair(text: &str) -> Result<(String, String), InvalidPair> {
+    let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
+    pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or(InvalidPair)
+}
+
+/// `mesh rollout start`.
+pub(crate) async fn start(context: &Context) -> Result<(), CliError> {
+    let Some(StartArgs { release }) = context.added_args()? else { return Ok(()) };
+    let (client, meta) = (context.client()?, release.meta()?);
+    release.begin(&client, &meta).await?;
+    let watch = release.watch(context, &client);
+    match watch.until(Some(meta), |status| status.needs_approval).await? {
+        WatchEnd::Promoted => Ok(()),
+        WatchEnd::Reached => Err(CliError::Exited(EXIT_NEEDS_APPROVAL)),
+        WatchEnd::TimedOut => Err(unfinished(&watch)),
+    }
+}
+
+/// `mesh rollout undo`.
+pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
+    let Some(UndoArgs { release }) = context.added_args()? else { return Ok(()) };
+    let (client, service) = (context.client()?, &release.service);
+    let (status, wanted) = (fetch(&client, service).await?.body, release.meta()?);
+    let history = releases(&client, service).await?;
+    let is_running = !status.phase.is_final();
+    let usual = if is_running { ReleaseState::Serving } else { ReleaseState::Retired };
+    let target = history.iter().find(|known| match wanted.is_empty() {
+        true => known.state == usual,
+        false => known.meta == wanted,
+    });
+    let has_served = [ReleaseState::Serving, ReleaseState::Retired];
+    let Some(target) = target.filter(|known| has_served.contains(&known.state)) else {
+        return Err(CliError::Refused(format!(
+            "no such build of {service} has served before: `mesh rollout history {service}` lists \
+             the builds, and `mesh rollout start` releases another"
+        )));
+    };
+    if wanted.is_empty() && status.phase == RolloutPhase::RolledBack {
+        return Err(CliError::Refused(format!(
+            "{} is rolled back already, and {} serves: name a build with --meta to go further back",
+            status.canary.name, status.stable.name
+        )));
+    }
+    if target.state == ReleaseState::Retired {
+        let has_pools = client.scale_detail(service).await.is_ok_and(|it| !it.subsets.is_empty());
+        if target.instances == 0 && release.deploy.is_empty() && !has_pools {
+            return Err(CliError::Refused(format!(
+                "{} has no instance any more: give the command that deploys it after --",
+                target.subset
+            )));
+        }
+        release.begin(&client, &target.meta).await?;
+        let watch = release.watch(context, &client);
+        match watch.until(Some(target.meta.clone()), |now| now.canary.instances > 0).await? {
+            WatchEnd::Promoted => return Ok(()),
+            WatchEnd::Reached => release.act(&client, &target.meta, RolloutAction::PromoteFull),
+            WatchEnd::TimedOut => return Err(unfinished(&watch)),
+        }
+        .await?;
+    } else if let Some(canary) = history.iter().find(|it| it.state == ReleaseState::Canary) {
+        release.act(&client, &canary.meta, RolloutAction::Abort).await?;
+    }
+    let after = fetch(&client, service).await?;
+    let line = format!("{}\n{} serves", render::headline(&after), target.subset);
+    context.output.line(&after, || Some(line.clone()))
+}
+
+fn unfinished(watch: &Watch<'_>) -> CliError {
+    note(&watch.unfinished());
+    CliError::Exited(EXIT_UNFINISHED)
+}
+
+impl ReleaseArgs {
+    fn meta(&self) -> Result<Meta, CliError> {
+        let meta = Meta::from_iter(self.meta.iter().cloned());
+        match meta.len() == self.meta.len() {
+            true => Ok(meta),
+            false => Err(CliError::Usage("--meta has the same key twice".to_owned())),
+        }
+    }
+
+    fn watch<'a>(&'a self, context: &'a Context, client: &'a Client) -> Watch<'a> {
+        Watch { context, client, service: &self.service, limit: self.max_wait }
+    }
+
+    /// Starts the release of `meta`, and runs the command that deploys it.
+    async fn begin(&self, client: &Client, meta: &Meta) -> Result<(), CliError> {
+        let message = self.message.clone().unwrap_or_default();
+        let start = ReleaseStart::new(self.service.clone(), meta.clone(), message);
+        client.route::<route::StartRelease>().send(&start).await?;
+        let [program, arguments @ ..] = &*self.deploy else { return Ok(()) };
+        // Standard output stays what `--output json` promises.
+        let mut command = tokio::process::Command::new(program);
+        let failure = match command.args(arguments).stdout(std::io::stderr()).status().await {
+            Ok(status) if status.success() => return Ok(()),
+            Ok(status) => format!("{} has failed ({status})", program.display()),
+            Err(error) => format!("{} cannot be run: {error}", program.display()),
+        };
+        let status = find(client, &self.service).await?;
+        if status.is_some_and(|it| it.companion.meta == *meta && !it.body.phase.is_final()) {
+            let (service, action) = (self.service.clone(), RolloutAction::Abort);
+            let message = Some(failure.chars().take(200).collect());
+            client
+                .change_rollout(&RolloutRequest { service, action, expected: None, message })
+                .await?;
+            return Err(CliError::Refused(format!("{failure}, so the release is rolled back")));
+        }
+        Err(CliError::Refused(failure))
+    }
+
+    /// Performs `action` once the pools are ready for it, if the release of `meta` still runs.
+    async fn act(
+        &self, client: &Client, meta: &Meta, action: RolloutAction,
+    ) -> Result<(), CliError> {
+        const TRIES: u32 = 5;
+        let service = &self.service;
+        capacity::wait(client, &PrepareRolloutRequest::new(service.clone(), action)).await?;
+        for tries in 1.. {
+            let status = fetch(client, service).await?;
+            if status.companion.meta != *meta {
+                let name = &status.body.canary.name;
+                return Err(CliError::Refused(format!("{name} has been started in the meantime")));
+            }
+            if status.body.phase == RolloutPhase::Promoted && action == RolloutAction::PromoteFull {
+                break;
+            }
+            // The leader may take a step first.
+            let (expected, message) = (Some(status.body.modified), self.message.clone());
+            let request = RolloutRequest { service: service.clone(), action, expected, message };
+            match client.change_rollout(&request).await {
+                Ok(_) => break,
+                Err(error) if tries == TRIES => return Err(error.into()),
+                Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
