@@ -258,7 +258,8 @@ fn anchors_of(prose: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_key_of_policy_has_an_example() {
-    let page = read("docs/reference/policy.md");
+    let parts = pages().into_iter().filter(|(name, _)| name.starts_with("docs/reference/policy"));
+    let page = String::from_iter(parts.map(|(_, text)| text));
     let keys = documented_keys(&page).into_iter().filter_map(|key| key.rsplit('.').next());
     let keys: BTreeSet<String> = keys.map(str::to_owned).collect();
     assert!(keys.len() > 70, "only {} keys are documented: {keys:?}", keys.len());
@@ -268,7 +269,7 @@ fn every_key_of_policy_has_an_example() {
         keys_of(&block.parse().unwrap(), &mut shown);
     }
     let missing: Vec<_> = keys.difference(&shown).collect();
-    assert!(missing.is_empty(), "docs/reference/policy.md has no example of {missing:?}");
+    assert!(missing.is_empty(), "the policy reference has no example of {missing:?}");
 }
 
 fn keys_of(table: &toml::Table, found: &mut BTreeSet<String>) {
