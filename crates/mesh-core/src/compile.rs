@@ -226,6 +226,11 @@ pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
     if is_local {
         idle_pools::add(state, service, &mut endpoints);
     }
+    // Earlier builds may still run, and must get nothing even while the serving one is down.
+    if policy.is_some_and(|policy| state.has_release_subsets(policy)) {
+        let others = endpoints.iter_mut().filter(|endpoint| endpoint.subsets.is_empty());
+        others.for_each(|endpoint| endpoint.state = EndpointState::Draining);
+    }
     ServiceEndpoints {
         service: service.clone(),
         revision: modified(state, &ResourceKey::Endpoints(service.clone())),

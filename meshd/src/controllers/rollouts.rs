@@ -2,6 +2,7 @@
 //!
 //! The counts are ephemeral and belong to one term. The decisions are in `mesh_core::rollout`.
 
+mod baselines;
 mod callers;
 mod peers;
 mod status;
@@ -59,6 +60,7 @@ pub(crate) struct RolloutController {
 struct RolloutTable {
     term: u64,
     rollouts: BTreeMap<ServiceName, CanaryAnalysis>,
+    baselines: baselines::Baselines,
     callers: CallerCache,
     trial: Option<TrialCounts>,
     for_peers: peers::Outbox,
@@ -196,8 +198,11 @@ impl RolloutController {
         table.callers = CallerCache::default();
         let mut changes = Vec::from_iter(table.trial.as_ref().and_then(|of| of.failure(&state)));
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
+            let mut signals = std::mem::take(&mut table.analysis(record, now).signals);
+            self.exchanges.update_signals(record, &mut signals);
+            table.baselines.keep(record, &mut signals.before, now);
             let analysis = table.analysis(record, now);
-            self.exchanges.update_signals(record, &mut analysis.signals);
+            analysis.signals = signals;
             let next = analysis.decide(&state, record, self.capacity(&state, record), now);
             if next.action.is_none() && !analysis.has_stalled(record, now) {
                 continue;

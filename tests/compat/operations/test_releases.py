@@ -140,7 +140,7 @@ def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
     for team in ("red", "blue"):
         tokens[team] = cluster.home / f"{team}.token"
         cluster.mesh(
-            "token", "create", "--role", "operator", "--service", team, "--out", tokens[team]
+            "token", "create", "--role", "operator", "--service", f"{team}*", "--out", tokens[team]
         )
 
     def run(team, *arguments):
@@ -148,12 +148,13 @@ def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
 
     def change(team, seconds, *command):
         text = f'[service.{team}]\nprotocol = "http"\ntimeout = "{seconds}s"\n'
+        text += f'[[allow."{team}*"]]\nfrom = ["caller-{seconds}"]\n'
         done = run(team, *command, "--source", team, processes.write(f"{team}/p.toml", text))
         assert done.returncode == 0, done.stderr
 
     change("red", 21, "apply")
     change("blue", 31, "apply")
-    change("red", 22, "plan", "--out", "red.plan")
+    change("red", 22, "plan", "--accept", "--out", "red.plan")
     change("blue", 32, "apply")
     assert run("red", "apply", "red.plan").returncode == 0
     change("blue", 33, "apply")

@@ -284,6 +284,11 @@ def test_call_that_cannot_reach_the_canary_goes_to_stable_and_counts(deployed, p
     assert {caller.call(service).status for _ in range(60)} == {200}
     deployed.processes.wait_until("it is rolled back", lambda: status()["phase"] == "rolled_back")
     assert status()["canary"]["bad"][0] >= 5
+    # As after going back to a build whose checks have not failed yet.
+    cluster.mesh("rollout", "retry", service)
+    cluster.mesh("rollout", "promote", service, "--full")
+    cluster.mesh("wait")
+    assert {caller.call(service).status for _ in range(20)} == {200}
 
 
 def test_drain_pauses_a_rollout(release):

@@ -133,6 +133,7 @@ def health(host: ContainerHost) -> None:
     host.sh(f"docker run -d --name late {labels} box sleep 9999")
     expect("refused" in get(host, "shop-app-1", "late:5432"), "a port that is down accepts")
     host.sh("docker network create back; docker network connect back late")
+    host.sh("docker network connect back shop-app-1")
     second = host.sh("docker inspect -f '{{.NetworkSettings.Networks.back.IPAddress}}' late")
     host.sh(f"docker exec late httpd -p {second}:5432 -h /www")
     gets(host, "shop-app-1", f"{second}:5432/health", "ok")

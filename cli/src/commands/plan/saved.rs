@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use mesh_core::api::{ApplyResponse, ScopedApplyRequest, StoredFileName};
+use mesh_core::catalog::ServiceGlob;
 use mesh_core::hash::sha256;
-use mesh_core::name::ServiceName;
 use mesh_core::policy::{self, PolicyFile, PolicyObject, TableScope, text};
 use mesh_core::wording::decode_error;
 use mesh_net::client::{Client, ClientError, ReadOptions};
@@ -172,27 +172,33 @@ fn are_independent(planned: &Texts, source: Option<&str>, before: &Texts, after:
     };
     let replaced = before.iter().filter(is_of_source);
     let own = services_of(planned.iter().chain(replaced));
-    !changed.iter().any(is_of_source)
-        && own.zip(services_of(changed)).is_some_and(|(own, theirs)| own.is_disjoint(&theirs))
+    let are_apart = |(own, theirs): (BTreeSet<ServiceGlob>, BTreeSet<ServiceGlob>)| {
+        own.iter().all(|one| theirs.iter().all(|other| !one.covers(other) && !other.covers(one)))
+    };
+    !changed.iter().any(is_of_source) && own.zip(services_of(changed)).is_some_and(are_apart)
 }
 
 /// Returns the services that `files` configure or route to, or `None` if that may be any.
 fn services_of<'a>(
     files: impl IntoIterator<Item = &'a (String, String)>,
-) -> Option<BTreeSet<ServiceName>> {
-    let mut services = BTreeSet::new();
+) -> Option<BTreeSet<ServiceGlob>> {
+    let (mut patterns, mut names) = (BTreeSet::new(), Vec::new());
     for (name, source) in files {
         for object in &text::parse(name, source).ok()?.objects {
-            let TableScope::Service(service) = object.scope() else { return None };
-            services.insert(service.clone());
+            match object.scope() {
+                TableScope::Service(service) => names.push(service.clone()),
+                TableScope::Pattern(pattern) => patterns.extend([pattern.clone()]),
+                TableScope::Mesh => return None,
+            }
             match object {
-                PolicyObject::Service(policy) => services.extend(policy.destinations().cloned()),
-                PolicyObject::Site(site) => services.extend(site.destinations().cloned()),
+                PolicyObject::Service(policy) => names.extend(policy.destinations().cloned()),
+                PolicyObject::Site(site) => names.extend(site.destinations().cloned()),
                 _ => {}
             }
         }
     }
-    Some(services)
+    let exact = names.iter().map(|name| name.as_str().parse().ok());
+    patterns.into_iter().map(Some).chain(exact).collect()
 }
 
 /// Describes the versions after `base`, and their combined changes.

@@ -107,8 +107,12 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
         true => known.state == usual,
         false => known.meta == wanted,
     });
-    let has_served = [ReleaseState::Serving, ReleaseState::Retired];
-    let Some(target) = target.filter(|known| has_served.contains(&known.state)) else {
+    // An earlier undo may still wait for the build.
+    let is_kept = |state| match state {
+        ReleaseState::Canary => status.step == 0,
+        other => [ReleaseState::Serving, ReleaseState::Retired].contains(&other),
+    };
+    let Some(target) = target.filter(|known| is_kept(known.state)) else {
         return Err(CliError::Refused(format!(
             "no such build of {service} has served before: `mesh rollout history {service}` lists \
              the builds, and `mesh rollout start` releases another"
@@ -120,7 +124,14 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
             status.canary.name, status.stable.name
         )));
     }
-    if target.state == ReleaseState::Retired {
+    if is_running && wanted.is_empty() && !release.deploy.is_empty() {
+        return Err(CliError::Refused(format!(
+            "the release of {} is running: name the build that the command deploys with --meta, or \
+             leave the command out to end that release",
+            status.canary.name
+        )));
+    }
+    if target.state != ReleaseState::Serving {
         let has_pools = client.scale_detail(service).await.is_ok_and(|it| !it.subsets.is_empty());
         if target.instances == 0 && release.deploy.is_empty() && !has_pools {
             return Err(CliError::Refused(format!(

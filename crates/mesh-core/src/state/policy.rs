@@ -230,19 +230,28 @@ impl MeshState {
         tables.map(|table| table.service.clone()).collect()
     }
 
+    /// Returns whether the `indexed` table has subsets that `mesh rollout start` has made.
+    pub(crate) fn has_release_subsets(&self, indexed: &ServicePolicy) -> bool {
+        !indexed.subsets.is_empty()
+            && self
+                .as_declared(indexed)
+                .is_some_and(|own| own.subsets.len() < indexed.subsets.len())
+    }
+
+    /// Returns the `indexed` table as its file has it.
+    fn as_declared(&self, indexed: &ServicePolicy) -> Option<&ServicePolicy> {
+        self.objects_at(&indexed.origin).find_map(|object| match object {
+            PolicyObject::Service(own) if own.service == indexed.service => Some(own),
+            _ => None,
+        })
+    }
+
     /// Gives `service` the subsets that its file declares, and also those of its `releases`.
     pub(super) fn set_release_subsets(
         &mut self, service: &ServiceName, mut releases: BTreeMap<SubsetName, Subset>,
     ) {
         let Some(indexed) = self.service_policy(service) else { return };
-        for object in self.objects_at(&indexed.origin) {
-            match object {
-                PolicyObject::Service(own) if own.service == *service => {
-                    releases.extend(own.subsets.clone());
-                }
-                _ => {}
-            }
-        }
+        releases.extend(self.as_declared(indexed).into_iter().flat_map(|own| own.subsets.clone()));
         if indexed.subsets != releases
             && let Some(entry) = self.policy.services.get_mut(service).map(Arc::make_mut)
             && let Some(policy) = &mut entry.service

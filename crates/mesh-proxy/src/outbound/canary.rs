@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::resource::HashKey;
+use mesh_core::resource::{Endpoint, HashKey};
 use mesh_http::message::{Fields, Response};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::retry::Outcome;
@@ -45,16 +45,24 @@ pub(super) fn split(
     *gate_probe = worker.shared.config.canaries().split(snapshot, service, subset, key, draw);
 }
 
-/// Turns `candidates` to the `stable` subset once, if an attempt with `outcome` has not reached the
-/// canary. That costs no retry, because the request might as well have gone to stable at once.
+/// Turns `candidates` to the stable subset, if a rollout had sent the request to its canary and an
+/// attempt with `outcome` has not reached that. This costs no retry, because the request might as
+/// well have gone to stable at once. After a promotion, all of the canary must have been `tried`.
 #[cold]
-pub(super) fn fall_back<'a>(
-    worker: &Worker, candidates: &mut PickParams<'a>, stable: &mut Option<&'a SubsetName>,
-    outcome: Outcome,
+pub(super) fn fall_back(
+    worker: &Worker, candidates: &mut PickParams<'_>, routed: Option<&SubsetName>,
+    tried: &[&Endpoint], outcome: Outcome,
 ) -> bool {
-    let other = PickParams { subset: *stable, ..*candidates };
     let is_unsent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-    let is_turned = is_unsent && stable.take().is_some() && worker.pick(&other, &[]).is_some();
+    let canary = candidates.subset.filter(|subset| is_unsent && Some(*subset) != routed);
+    let canaries = worker.shared.config.canaries();
+    let Some((stable, is_judged)) = canary.and_then(|it| canaries.stable(candidates.endpoints, it))
+    else {
+        return false;
+    };
+    let other = PickParams { subset: Some(stable), ..*candidates };
+    let is_turned = (is_judged || worker.pick(candidates, tried).is_none())
+        && worker.pick(&other, &[]).is_some();
     if is_turned {
         worker.shared.resilience.metrics.retried(&other.endpoints.service, outcome);
         *candidates = other;

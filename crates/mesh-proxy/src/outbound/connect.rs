@@ -371,8 +371,7 @@ async fn connect_with_retries(
         worker.shared.resilience.get_or_create(service).budget.earn(policy.budget_percent);
     }
     let (mut tried, mut last_error, mut previous) = (Vec::new(), None, None);
-    let mut stable = decision.gate_probe.as_ref().and_then(|probe| probe.stable_fallback());
-    let mut number = 0;
+    let (routed, mut number) = (decision.routed_subset.as_ref(), 0);
     while number < policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1) {
         if previous.is_some_and(|outcome| !attempts.pay_for_retry(number - 1, outcome)) {
             break;
@@ -397,7 +396,7 @@ async fn connect_with_retries(
         last_error = Some(error);
         let Some(outcome) = outcome else { break };
         tried.push(endpoint);
-        if !fall_back(worker, &mut attempts.pick_params, &mut stable, outcome) {
+        if !fall_back(worker, &mut attempts.pick_params, routed, &tried, outcome) {
             (number, previous) = (number + 1, Some(outcome));
         }
     }

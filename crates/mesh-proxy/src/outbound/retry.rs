@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::resource::{Endpoint, Hedge, Resilience, Retry, ServiceEndpoints, ServiceRoutes};
 use mesh_http::message::{Body, Response};
 use mesh_http::{Interim, NoInterim};
@@ -274,7 +274,7 @@ impl<'a> OutboundRequest<'a> {
                 Some(Box::pin(self.resolve_external_endpoints(routes, retryable_body)).await?);
         }
         let mut candidates = self.pick_params(external.as_ref())?;
-        let mut stable = self.decision.gate_probe.as_ref().and_then(|it| it.stable_fallback());
+        let routed = self.routed_subset();
         self.prepare_retries(&candidates, retryable_body, attempts);
         let upload = self.plan_upload(head, retryable_body);
         let (mut tried, mut retries): (Vec<&Endpoint>, _) = (Vec::new(), 0);
@@ -316,7 +316,7 @@ impl<'a> OutboundRequest<'a> {
                 }
             };
             tried.push(endpoint);
-            let mut turns = |it| fall_back(self.worker, &mut candidates, &mut stable, it);
+            let mut turns = |it| fall_back(self.worker, &mut candidates, routed, &tried, it);
             if let Some(outcome) = outcome.filter(|it| retryable_body.is_sendable() && turns(*it)) {
                 attempts.record_retry(outcome);
                 mark_retry(head, outcome, None);
@@ -336,6 +336,12 @@ impl<'a> OutboundRequest<'a> {
         // A fallback service has not seen the request.
         [headers::RETRY, headers::REQUEST_ID].into_iter().for_each(|it| head.fields.remove(it));
         result.map(|response| self.apply_body_timeouts(response, upload))
+    }
+
+    /// Returns the subset before any split. No rollout splits a mirrored request.
+    fn routed_subset(&self) -> Option<&SubsetName> {
+        let RouteDecision { subset, routed_subset, .. } = self.decision;
+        if self.client.is_mirror { subset } else { routed_subset }.as_ref()
     }
 
     fn no_endpoint(&self) -> RequestError {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 pub(crate) use attempt::{GateAttempt, GateProbe};
 use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::resource::ServiceEndpoints;
 use mesh_core::rollout::{
     BRAKE_EVIDENCE, Breach, CanarySplit, Comparison, Counts, GateReport, GateSet, GateVerdict,
     OutcomeReport, RolloutReport, Tally,
@@ -118,6 +119,17 @@ impl Canaries {
         let is_canary = *subset.as_ref()? == split.canary;
         let (counter, rollout) = (rollout.clone()?, Arc::clone(split));
         Some(Arc::new(GateProbe { counter, is_canary, session, rollout }))
+    }
+
+    /// Returns the stable subset among `all`, if they have a rollout to `canary`, and whether that
+    /// rollout is being judged.
+    pub(crate) fn stable<'a>(
+        &self, all: &'a ServiceEndpoints, canary: &SubsetName,
+    ) -> Option<(&'a SubsetName, bool)> {
+        let services = self.services.load();
+        let split = services.get(&all.service)?.split.as_ref().filter(|it| it.canary == *canary)?;
+        let mut subsets = all.endpoints.iter().flat_map(|endpoint| &endpoint.subsets);
+        Some((subsets.find(|subset| **subset == split.stable)?, split.gates.is_some()))
     }
 
     /// Returns the rollouts that are being judged.

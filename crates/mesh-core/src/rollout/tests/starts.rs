@@ -77,6 +77,19 @@ fn stable_is_whatever_serves_and_the_policy_stays() {
 }
 
 #[test]
+fn only_the_builds_of_the_current_release_are_usable() {
+    let mut state = mesh(TABLE, &[&[("build", "1")], &[("build", "2")]]);
+    let usable = |state: &ClusterState| {
+        let endpoints = compile::endpoints(state, &name("orders")).endpoints;
+        Vec::from_iter(endpoints.iter().map(|endpoint| endpoint.state.usable()))
+    };
+    assert_eq!(start(&mut state, admin(), ("build", "2")), None);
+    assert_eq!(usable(&state), [true, true]);
+    assert_eq!(start(&mut state, admin(), ("build", "3")), None);
+    assert_eq!(usable(&state), [true, false]);
+}
+
+#[test]
 fn start_that_would_strand_or_mix_instances_is_refused() {
     let (one, two) = (&[("build", "1")][..], &[("build", "2")][..]);
     for (policy, instances, by, expected) in [

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mesh_core::flow::Latency;
-use mesh_core::name::{InstanceId, NodeName, SubsetName};
+use mesh_core::name::{InstanceId, NodeName};
 use mesh_core::resource::Endpoint;
 use mesh_core::rollout::{
     AttemptOutcome, ClientShares, Comparison, Counts, RunOutcomes, SubsetOutcomes,
@@ -34,11 +34,6 @@ pub(crate) struct GateProbe {
 }
 
 impl GateProbe {
-    /// Returns the subset that takes the request if it cannot reach the canary.
-    pub(crate) fn stable_fallback(&self) -> Option<&SubsetName> {
-        self.is_canary.then_some(&self.rollout.stable)
-    }
-
     /// Returns whether `endpoint` is on the request's side. Other attempts count for neither.
     pub(crate) fn covers(&self, endpoint: &Endpoint) -> bool {
         !self.is_canary || endpoint.subsets.contains(&self.rollout.canary)
