@@ -138,6 +138,10 @@ def health(host: ContainerHost) -> None:
     host.sh(f"docker exec late httpd -p {second}:5432 -h /www")
     gets(host, "shop-app-1", f"{second}:5432/health", "ok")
     host.sh("docker rm -f late once")
+    slow = f"{labels} --health-cmd true --health-interval 1h"
+    host.sh(f"docker run -d --name replica {slow} box httpd -f -p 5432 -h /www")
+    gets(host, "shop-app-1", "replica:5432/health", "ok")
+    host.sh("docker rm -f replica")
 
 
 def managed_file(host: ContainerHost) -> None:

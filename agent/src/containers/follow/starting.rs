@@ -1,4 +1,4 @@
-//! Lets a container take calls before its first HEALTHCHECK, while no other instance can.
+//! Lets a container take calls before its first HEALTHCHECK, if no other instance can take them.
 //!
 //! Docker waits 30 seconds for that check by default, and does not keep calls away meanwhile. The
 //! instance's own check of its port still applies.
@@ -30,6 +30,9 @@ impl Starting {
             let (seen_at, was_admitted) =
                 before.get(&listed.key).copied().unwrap_or_else(|| (Instant::now(), false));
             config.want(&service);
+            // A TCP connection to its address can go to no other instance.
+            let protocol = config.load().routes.get(&service).map(|routes| routes.protocol);
+            let is_tcp = protocol.is_some_and(|it| !it.unwrap_or_default().is_http());
             let is_alone = match config.load().endpoints.get(&service) {
                 Some(all) => {
                     let mut others = all.endpoints.iter().filter(|other| other.instance != own);
@@ -37,8 +40,9 @@ impl Starting {
                 }
                 None => seen_at.elapsed() >= CATALOG_WAIT,
             };
-            self.0.insert(listed.key.clone(), (seen_at, was_admitted || is_alone));
-            listed.unready.take_if(|_| was_admitted || is_alone);
+            let is_admitted = was_admitted || is_alone || is_tcp;
+            self.0.insert(listed.key.clone(), (seen_at, is_admitted));
+            listed.unready.take_if(|_| is_admitted);
         }
         self.0.values().any(|(_, is_admitted)| !is_admitted)
     }
