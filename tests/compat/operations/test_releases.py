@@ -161,4 +161,5 @@ def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
     assert "is another team's" in run("red", "policy", "rollback", "--yes").stdout
     assert '"21s"' in cluster.mesh("policy", "get", "service.red").stdout
     assert '"33s"' in cluster.mesh("policy", "get", "service.blue").stdout
+    change("red", 23, "apply")
     assert "the plan is stale" in run("red", "apply", "red.plan").stderr
