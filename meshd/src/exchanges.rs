@@ -149,19 +149,22 @@ impl Exchanges {
 
     /// Brings the `signals` for the rollout of `record` up to date.
     pub(crate) fn update_signals(&self, record: &RolloutRecord, signals: &mut ServiceSignals) {
-        const BEFORE_MS: u64 = 900_000;
+        const BEFORE_MS: u64 = 3_600_000;
         const RECENT_MS: u64 = 30_000;
         let (history, now) = (self.history.lock().unpoisoned(), clock::now());
         let service = &record.spec.service;
         if record.step == 0 || signals.began_at.is_none() {
             // A new leader knows only when the run was declared, which is its number.
             let began_at = if record.step == 0 { now } else { UnixMillis(record.run).min(now) };
-            signals.before = history.of_service(service, began_at, BEFORE_MS, now);
-            // The next report may still show the start of the canary's unit.
-            signals.began_at = Some(began_at.plus(2 * ExchangeReport::EVERY_MS));
+            let from = began_at.0.saturating_sub(BEFORE_MS);
+            signals.before = history.of_service(service, from, began_at, now);
+            signals.began_at = Some(began_at);
         }
-        signals.recent = history.of_service(service, now, RECENT_MS, now);
-        signals.troubles = history.troubles(service, signals.began_at.unwrap_or(now));
+        let began_at = signals.began_at.unwrap_or(now);
+        let from = now.0.saturating_sub(RECENT_MS).max(began_at.0);
+        signals.recent = history.of_service(service, from, now, now);
+        // The next reports may still show the start of the canary's unit.
+        signals.troubles = history.troubles(service, began_at.plus(2 * ExchangeReport::EVERY_MS));
     }
 
     /// Returns the exchanges of the last `since_ms` on the edges that `is_wanted`.

@@ -112,13 +112,13 @@ impl ExchangeHistory {
         own.map(|(_, node, readings)| (node.clone(), readings.clone())).collect()
     }
 
-    /// Sums up the slots of `service` that overlap the `length_ms` before `until`, and end by then.
+    /// Sums up the slots of `service` that begin at `from` or later, and have ended by `until`
+    /// unless that is `now`.
     pub(super) fn of_service(
-        &self, service: &ServiceName, until: UnixMillis, length_ms: u64, now: UnixMillis,
+        &self, service: &ServiceName, from: u64, until: UnixMillis, now: UnixMillis,
     ) -> ServiceExchanges {
         let is_within = |at: u64| {
-            let end = at + width_ms(now.since(UnixMillis(at)));
-            end > until.0.saturating_sub(length_ms) && (until >= now || end <= until.0)
+            at >= from && (until >= now || at + width_ms(now.since(UnixMillis(at))) <= until.0)
         };
         let mut sums = ServiceExchanges::default();
         for ((src, dst, _), slots) in &self.edges {
@@ -171,6 +171,21 @@ fn add_to(slots: &mut Vec<(u64, Sample)>, at: u64, sample: &Sample) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recent_calls_of_a_service_include_no_earlier_ones() {
+        let (mut history, mut now) = (ExchangeHistory::default(), UnixMillis(1_700_000_001_234));
+        let (mut report, mut sample) = (ExchangeReport::default(), Sample::default());
+        sample.count = 1;
+        report.push_route("web".to_owned(), "db".parse().unwrap(), String::new(), sample);
+        for period in 0..300 {
+            now = now.plus(PERIOD_MS);
+            history.add(&vec![(now, report.clone())], now);
+            let recent = history.of_service(&"web".parse().unwrap(), now.0 - 30_000, now, now);
+            let count = recent.calls["db"].count;
+            assert!(count <= 6 && (count >= 3 || period < 3), "{period}: {count}");
+        }
+    }
 
     #[test]
     fn steady_traffic_has_its_rate_over_any_period_in_few_slots() {

@@ -7,6 +7,7 @@ import socket
 import ssl
 import time
 from contextlib import ExitStack, contextmanager
+from http.client import HTTPResponse
 from itertools import product
 
 import pytest
@@ -52,6 +53,11 @@ table ip runtime {
     chain post { type nat hook postrouting priority 100; ip daddr 10.77.0.9 masquerade; }
 }
 """
+# The agent judges each request on an intercepted HTTP connection, so the response must be HTTP.
+RESPOND = r"""read line
+printf 'HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s' ${#SOCAT_PEERADDR} $SOCAT_PEERADDR
+sleep 1
+"""
 # Appends the time to a file for as long as it has the lock.
 JOB = "while :; do date +%s.%N >>ran; sleep 0.2; done"
 # The same for a Vault, which answers this request only while it is the active one.
@@ -86,7 +92,14 @@ def start_servers(mesh, host):
     certificate, key = mesh.authority.issue("api.test")
     tls = f"verify=0,cert={certificate},key={key}"
     say, reply = "echo $SOCAT_PEERADDR; sleep 1", "read line; echo $SOCAT_PEERADDR; sleep 1"
-    servers = {80: reply, 5432: reply, 587: say, 3306: say, 443: say, 8443: say}
+    servers = {
+        80: f"sh {host.write('respond', RESPOND)}",
+        5432: reply,
+        587: say,
+        3306: say,
+        443: say,
+        8443: say,
+    }
     for port, script in servers.items():
         listen = f"OPENSSL-LISTEN:{port},{tls}" if port % 1000 == 443 else f"TCP-LISTEN:{port}"
         command = ("socat", f"{listen},fork,reuseaddr", f"SYSTEM:{script}")
@@ -105,6 +118,10 @@ def source(mesh, address, port, pause=0, server_name=None, request=b""):
                 client = context.wrap_socket(client, server_hostname=server_name)
                 stack.enter_context(client)
             client.sendall(request)
+            if port == 80:
+                response = stack.enter_context(HTTPResponse(client))
+                response.begin()
+                return response.read().decode()
             return client.recv(99).decode().strip() or None
     except (ConnectionError, ssl.SSLError):
         return None

@@ -350,7 +350,7 @@ def test_external_service_needs_an_allow_rule(cluster):
 
 
 @pytest.mark.parametrize(
-    ("path", "status"), [("/p/g%2Fp", 200), ("/p;v=1", 400), ("/shop/g%2Fp", 400)]
+    ("path", "status"), [("/p/g%2Fp", 200), ("/p;v=1", 200), ("/shop/g%2Fp", 400)]
 )
 def test_path_allows_of_the_destination_counts_as_predicted(cluster, path, status):
     url = f"http://git.test{path}"

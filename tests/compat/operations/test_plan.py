@@ -157,8 +157,9 @@ def test_operator_is_confined_to_its_services(cluster, monkeypatch):
 
 
 def test_saved_plan_applies_unless_it_is_stale(cluster):
-    for name in ("first", "second"):
-        assert plan(cluster, name, allow(name), "--out", f"{name}.plan")[0] == 0
+    about_first = '[[deny.first]]\nfrom = ["batch"]\n'
+    for name, more in (("first", ""), ("second", about_first), ("third", "")):
+        assert plan(cluster, name, allow(name) + more, "--out", f"{name}.plan")[0] == 0
     assert cluster.mesh("apply", "first.plan", "--prune", check=False).returncode == 2
     assert "+ allow.first/main" in cluster.mesh("apply", "first.plan", "-m", "came between").stdout
     stale = cluster.mesh("apply", "second.plan", check=False)
@@ -166,6 +167,7 @@ def test_saved_plan_applies_unless_it_is_stale(cluster):
     assert stale.returncode == 1
     assert "came between" in stale.stderr and "+ allow.first/main" in stale.stderr
     assert "second" not in cluster.mesh("get").stdout
+    assert "+ allow.third/main" in cluster.mesh("apply", "third.plan").stdout
 
 
 def test_suggested_rules_pass_the_plan(cluster):

@@ -20,7 +20,7 @@ WITHHELD = {
     },
     "KvVerb": {"get-or-empty"},
     # Only a client that states its feature level gets this.
-    "ReleaseState": {"failed"},
+    "ReleaseState": {"failed", "superseded"},
 }
 
 

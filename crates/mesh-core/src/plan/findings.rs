@@ -14,8 +14,8 @@ const TOLERATED_GAP_MS: u64 = 600_000;
 /// So many refusals without a success stand for the earlier requests of their kind.
 const REFUSALS_MIN: u64 = 10;
 
-/// Takes back the failures in `replay` of requests that the application refuses anyway, such as
-/// those of scanners.
+/// Stops counting requests as failures of `replay` if the application refuses them anyway, as it
+/// does those of scanners.
 pub fn excuse_refused(replay: &mut Replay, seen: &Observations<'_>) {
     let mut responses = BTreeMap::new();
     for flip in replay.flips.iter_mut().filter(|flip| flip.impact == FlipImpact::Breaks) {

@@ -210,9 +210,9 @@ impl Progress {
         self.tally.forecast(record.spec.gates.iter().position(|own| *own == gate)?, gate)
     }
 
-    /// See [`Tally::unproven`].
+    /// See [`Tally::unproven`]. Before the first step, no waiting would bring any counts.
     pub(crate) fn unproven(&self, record: &RolloutRecord) -> Option<Breach> {
-        self.tally.unproven(&record.spec.gates)
+        self.tally.unproven(&record.spec.gates).filter(|_| record.step > 0)
     }
 
     fn unfinished_step(&self, record: &RolloutRecord, now: u64) -> Option<WaitReason> {

@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 
 use super::ROLLBACK_EVIDENCE;
+use super::judge::STEP_EVIDENCE;
 use super::slice_verdict::Sides;
-use crate::evidence::{
-    AttemptOutcome, InstanceReadings, Sample, evidence, highest_plausible_share,
-};
+use crate::evidence::{AttemptOutcome, InstanceReadings, Sample, evidence, excess_evidence};
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
 
@@ -33,11 +32,11 @@ pub struct ServiceExchanges {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ServiceSignals {
-    /// From when its troubles count.
+    /// When the first step began.
     pub began_at: Option<UnixMillis>,
     /// Its exchanges before the first step.
     pub before: ServiceExchanges,
-    /// Those of the last half minute.
+    /// Those of the last half minute, or since the first step.
     pub recent: ServiceExchanges,
     /// The readings since the first step that show a restart, a kill or a shortage of memory.
     pub troubles: Vec<(NodeName, InstanceReadings)>,
@@ -105,10 +104,12 @@ fn rise(
     recent: &Sample, before: &Sample, is_bad: impl Fn(AttemptOutcome, u8) -> bool,
 ) -> Option<String> {
     let [bad, usual] = [recent, before].map(|side| side.count_where(&is_bad));
-    // A callee that is new has no past to excuse it.
-    let share = if before.count == 0 { 0.0 } else { highest_plausible_share(usual, before.count) };
+    let share = usual as f64 / before.count.max(1) as f64;
     let bound = (2.0 * share + MARGIN).min(share.midpoint(1.0));
-    (bound < 1.0 && evidence(bad, recent.count, bound) >= ROLLBACK_EVIDENCE).then(|| {
+    // A callee that is new has no past to excuse it.
+    let differs = before.count == 0
+        || excess_evidence((bad, recent.count), (usual, before.count)) >= STEP_EVIDENCE;
+    (differs && bound < 1.0 && evidence(bad, recent.count, bound) >= ROLLBACK_EVIDENCE).then(|| {
         format!("{bad} of {}, and before the rollout {usual} of {}", recent.count, before.count)
     })
 }

@@ -225,7 +225,7 @@ impl MeshState {
     }
 
     /// Returns the services whose rollouts are started by a command.
-    fn services_with_releases(&self) -> BTreeSet<ServiceName> {
+    pub(super) fn services_with_releases(&self) -> BTreeSet<ServiceName> {
         let tables = self.tables::<Rollout>().filter(|table| !table.names_subsets());
         tables.map(|table| table.service.clone()).collect()
     }

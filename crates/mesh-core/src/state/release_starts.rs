@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use imbl::OrdMap;
+
 use super::audit_format::{entry_body, list};
 use super::table::{Applied, Context, Table};
 use super::{ChangeVisitor, ClusterState, StateExtensions};
@@ -71,6 +73,23 @@ impl Table for ReleaseStarts {
 }
 
 impl ClusterState {
+    /// Puts the `current` releases back after a restore. They are no part of the policy, and the
+    /// builds of a backup may be long gone.
+    pub(super) fn keep_started_releases(
+        &mut self, current: &OrdMap<ServiceName, Arc<RolloutRecord>>,
+    ) {
+        for service in self.services_with_releases() {
+            let Some(record) = current.get(&service) else { continue };
+            let Some(history) = self.releases().get(&service).cloned() else { continue };
+            let stable = history.iter().find(|release| release.subset == record.spec.from);
+            let Some(stable) = stable else { continue };
+            let sides = [(&record.spec.from, &stable.meta), (&record.spec.to, &record.canary_meta)];
+            let subsets = sides.map(|(name, meta)| (name.clone(), Subset { meta: meta.clone() }));
+            self.core_mut().set_release_subsets(&service, subsets.into());
+            self.extensions.rollouts.insert(service, Arc::clone(record));
+        }
+    }
+
     fn table_for_releases(&self, service: &ServiceName) -> Result<Rollout, Rejected> {
         match self.tables_of::<Rollout>(service).next() {
             Some(table) if !table.names_subsets() => Ok(table.clone()),

@@ -96,8 +96,10 @@ impl Table for Rollouts {
 
     /// The records belong to the policy of the backup. The history stays, and then settles them.
     fn restore(state: &mut ClusterState, backup: &StateExtensions, is_same_mesh: bool) {
-        state.extensions.rollouts = backup.rollouts.clone();
-        if !is_same_mesh {
+        let current = std::mem::replace(&mut state.extensions.rollouts, backup.rollouts.clone());
+        if is_same_mesh {
+            state.keep_started_releases(&current);
+        } else {
             state.extensions.releases = backup.releases.clone();
         }
         state.extensions.trial_gates = backup.trial_gates.clone();

@@ -266,6 +266,8 @@ fn failing_calls_crashes_and_shared_harm_hold_a_canary_that_answers_well() {
         signals.recent.calls.insert(name("db"), sample(recent, ServerError));
         signals
     };
+    let mut short_past = calls(0, 100);
+    short_past.before.calls.values_mut().for_each(|sample| sample.count = 10);
     let troubles = |all: &[(&str, u32, u32)]| {
         let readings = all.iter().map(|(instance, restarts, kills)| {
             let mut readings = InstanceReadings::new(name("orders"), name(instance));
@@ -282,6 +284,7 @@ fn failing_calls_crashes_and_shared_harm_hold_a_canary_that_answers_well() {
     // The signals, the shares of 4xx responses of stable and canary, and what holds the rollout.
     for (signals, missing, reason) in [
         (calls(0, 100), [0.0; 2], Some("calls to db fail")),
+        (short_past, [0.0; 2], Some("before the rollout 0 of 10")),
         (calls(90, 100), [0.0; 2], None),
         (troubles(&[("two", 1, 1)]), [0.0; 2], Some("a/two was killed for memory")),
         (troubles(&[("two", 1, 0), ("two", 1, 0)]), [0.0; 2], Some("has restarted 2 times")),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::command::{FEATURE_LEVEL, TableChange};
+use crate::state::ChangeOrigin;
 
 const TABLE: &str = "[service.orders]\nprotocol = 'http'\n[rollout.orders]\n";
 
@@ -34,9 +35,16 @@ fn stable_is_whatever_serves_and_the_policy_stays() {
     for seed in 1..=40 {
         let (mut state, rng) = (mesh(TABLE, &[&[("build", "0")]]), &mut TestRng(seed));
         let (mut serving, mut canary, mut past) = (0, None, BTreeMap::new());
+        let mut backup = state.clone();
         for step in 0..40 {
             let (build, version) = (rng.below(5), state.policy.version);
-            match (rng.below(6), canary) {
+            match (rng.below(8), canary) {
+                (6, _) => backup = state.clone(),
+                (7, _) => {
+                    let (before, epoch) = (state.clone(), state.revision.epoch + 1);
+                    assert!(apply(&mut state, admin(), restore_cluster(epoch, &backup)));
+                    assert_eq!(before.release_conflicts(&state, ChangeOrigin::Derived), [""; 0]);
+                }
                 (0, Some(new)) => {
                     act(&mut state, PromoteFull);
                     past.insert(serving, ReleaseState::Retired);
@@ -115,7 +123,7 @@ fn declared_rollout_becomes_one_by_command_without_moving_traffic() {
     act(&mut state, PromoteFull);
     let before = state.clone();
     write(&mut state, &text::print(&file("p", TABLE).objects));
-    assert!(before.release_conflicts(&state, crate::state::ChangeOrigin::Written).is_empty());
+    assert!(before.release_conflicts(&state, ChangeOrigin::Written).is_empty());
     assert_eq!(record(&state).split(), record(&before).split());
     assert_eq!(start(&mut state, admin(), ("version", "3")), None);
     assert_eq!((record(&state).spec.from.as_str(), record(&state).step), ("v2", 0));
