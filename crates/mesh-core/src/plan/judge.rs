@@ -53,6 +53,12 @@ pub(super) fn body_size(traffic: &Traffic, limit: Option<u64>) -> Judgement {
     unknown("the size of single bodies is not measured").filter(|_| !is_far_below)
 }
 
+/// Judges whether request bodies are buffered, which matters only if there are any.
+pub(super) fn buffering(traffic: &Traffic) -> Judgement {
+    unknown("an application may need a body's length, or else the body while it arrives")
+        .filter(|_| traffic.calls == 0 || traffic.body_bytes_max > 0)
+}
+
 /// Puts `effect` before the reason of `judgement`.
 pub(super) fn with_effect(effect: &str, judgement: Judgement) -> Judgement {
     judgement.map(|(verdict, reason)| (verdict, format!("{effect}: {reason}")))

@@ -51,8 +51,6 @@ pub(super) struct RoutePair<'a> {
     service: Option<&'a ServiceRoutes>,
 }
 
-pub(super) const BUFFERING_RISK: &str =
-    "an application may need a body's length, or else the body while it arrives";
 pub(super) const SLOW_CLIENTS_RISK: &str = "slow clients would hold the application's workers";
 
 /// Returns whether each of `others` is within one of `networks`.
@@ -347,7 +345,7 @@ impl RoutePair<'_> {
         let is_changed = *forwarded_prefix != old.forwarded_prefix;
         unknown("forwarded_prefix", is_changed, "the application would build other links");
         let is_changed = *buffer_requests != old.buffer_requests;
-        unknown("buffer_requests", is_changed, BUFFERING_RISK);
+        self.check.judge(&self.own_key("buffer_requests"), is_changed, judge::buffering);
         let is_lost = *buffer_responses != old.buffer_responses && *buffer_responses != Some(true);
         unknown("buffer_responses", is_lost, SLOW_CLIENTS_RISK);
         let is_narrower = !allow_clients.is_empty()

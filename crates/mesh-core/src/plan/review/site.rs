@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::routes::{BUFFERING_RISK, SLOW_CLIENTS_RISK, check_header_changes, covers_all};
+use super::routes::{SLOW_CLIENTS_RISK, check_header_changes, covers_all};
 use super::{Review, TableCheck};
 use crate::compile::site_routes;
 use crate::name::ServiceName;
@@ -137,7 +137,7 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
         || basic_auth.is_some() && !covers_all(public_clients, &old.public_clients);
     let is_lost = basic_auth.is_some() && old.pass_password && !pass_password;
     check.unknown("basic_auth.pass_password", is_lost, "the application may need the password");
-    check.unknown("buffer_requests", *buffer_requests != old.buffer_requests, BUFFERING_RISK);
+    check.judge("buffer_requests", *buffer_requests != old.buffer_requests, judge::buffering);
     check.unknown("buffer_responses", old.buffer_responses && !buffer_responses, SLOW_CLIENTS_RISK);
     check.unknown("basic_auth", is_stricter, "clients without a password would get 401");
     let is_lost =
