@@ -213,17 +213,24 @@ impl World {
         let (began, operator) = (Instant::now(), self.mesh.operator());
         let agents = self.agent_names().len();
         let mut last = Value::Null;
-        let clean = within(limit, || {
+        // An incident stays listed for two quiet minutes, so only problems may outlast `limit`.
+        let clean = within(limit + Duration::from_secs(120), || {
             let mut is_clean_now = |must_compare: bool| {
                 last = operator.json(&["status", "--timeout", "3s"]);
                 let same_hashes = compare_hashes(&last);
                 assert!(same_hashes != Some(false), "the replicas differ: {}", last["servers"]);
                 is_clean(&last, agents) && (same_hashes.is_some() || !must_compare)
             };
-            let first = is_clean_now(true).then(|| began.elapsed())?;
-            (1..CLEAN_CALLS).all(|_| is_clean_now(false)).then_some(first)
+            if let Some(first) = is_clean_now(true).then(|| began.elapsed())
+                && (1..CLEAN_CALLS).all(|_| is_clean_now(false))
+            {
+                return Some(Some(first));
+            }
+            let mut others = last.clone();
+            others["ok"] = Value::Bool(true);
+            (began.elapsed() > limit && !is_clean(&others, agents)).then_some(None)
         });
-        clean.ok_or_else(|| {
+        clean.flatten().ok_or_else(|| {
             let of = |list: &str, field: &str| {
                 let all = last[list].as_array().cloned().unwrap_or_default();
                 all.iter().map(|one| one["status"][field].to_string()).collect::<Vec<_>>().join(" ")
