@@ -39,6 +39,8 @@ ROWS = [
     ("... during an upload to the same service: p50, us", "tcp_beside", "p50", False),
     ("TCP, 64 connections: round trips/s per proxy core", "tcp_pp64", "rps_core", True),
 ]
+# Test and column of the rows that vary too much between rounds to be published.
+NOISY = {("h1_r2000", "p99"), ("h2_4x32", "rps_core"), ("tcp_beside", "p50"), ("tcp_pp64", "rps_core")}
 # label, path in a "mem" record
 MEMORY = [
     ("Memory of both proxies, idle, MiB", ("idle_pss",)),
@@ -245,7 +247,7 @@ def bench_table(result):
     rows = []
     for label, test, column, more in ROWS:
         entries = result["tests"].get(test, {})
-        if any(e["runs"] for e in entries.values()):
+        if (test, column) not in NOISY and any(e["runs"] for e in entries.values()):
             rows.append(row(label, {p: entries[p].get(column) for p in peers}, entries, peers, subject, more, column))
     for label, path in MEMORY:
         values = {p: result["memory"].get(p, {}).get(" ".join(path)) for p in peers}
