@@ -36,6 +36,9 @@ use crate::registry::{Check, Host, HostState, Instance};
 const OUTCOMES_MAX: usize = 256;
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
+/// The check that fails while a container's platform says that it is not ready.
+pub(crate) const PLATFORM_CHECK: &str = "container";
+
 /// The health of every instance of this host.
 pub type Report = BTreeMap<InstanceId, HealthChange>;
 

@@ -368,8 +368,9 @@ impl Checker {
             entry.checks.iter().map(|tracked| (tracked.check.name.clone(), status(tracked)));
         let container = entry.declared.container.as_ref();
         let unready = container.and_then(|it| it.unready.clone());
-        let unready =
-            unready.map(|output| ("container".to_owned(), CheckStatus { passing: false, output }));
+        let unready = unready.map(|output| {
+            (super::PLATFORM_CHECK.to_owned(), CheckStatus { passing: false, output })
+        });
         combined_health(&entry.declared, checks.chain(unready).collect())
     }
 

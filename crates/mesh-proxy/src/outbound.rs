@@ -414,6 +414,11 @@ impl LocalConnection {
         }
     }
 
+    /// Returns whether `target`, which the client has dialed, is reached whatever its health.
+    fn is_pinned(&self, target: &instance::InstanceTarget) -> bool {
+        target.is_pinned(&self.worker, self.path.as_deref().copied(), self.redirect.is_some())
+    }
+
     /// Serves a request whose destination `site` chooses.
     pub(crate) fn serve_site(
         &self, site: &mut SiteRequest<'_>, request: Request<RecvBody>, interim: &dyn Interim,

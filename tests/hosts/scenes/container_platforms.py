@@ -25,6 +25,14 @@ services:
     image: box
     ports: ["8088:8080"]
 """
+SICK_POLICY = """
+[service.sick-http]
+protocol = "http"
+[[allow.sick-http]]
+from = ["app"]
+[[allow.sick-tcp]]
+from = ["app"]
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -40,6 +48,8 @@ def compose(fleet: Fleet) -> None:
         closing(host)
         networks(host)
         health(host)
+        unhealthy(host)
+        senders(host)
         managed_file(host)
         shutdown(other)
 
@@ -79,6 +89,7 @@ def joining(host: ContainerHost) -> None:
         stack_works(host)
     gets(host, "shop-front-1", "app:8080/cgi-bin/hop", "front")
     host.reports("app has the label mesh.plaintext without a grant")
+    host.reports("add app, db, front to the list allow_plaintext")
     host.sh("docker run -d --name outsider --network shop_default box")
     gets(host, "outsider", "db:5432/health", "ok")
     client = f"{host.address_of('outsider')} "
@@ -142,6 +153,46 @@ def health(host: ContainerHost) -> None:
     host.sh(f"docker run -d --name replica {slow} box httpd -f -p 5432 -h /www")
     gets(host, "shop-app-1", "replica:5432/health", "ok")
     host.sh("docker rm -f replica")
+
+
+def unhealthy(host: ContainerHost) -> None:
+    """A failing HEALTHCHECK does not close a container's own name, for TCP or HTTP."""
+    host.write("/root/policy.toml", host.sh("cat policy.toml") + SICK_POLICY)
+    host.sh("mesh apply policy.toml")
+    check = "--health-cmd false --health-interval 1s --health-retries 1"
+    for name in ("sick-tcp", "sick-http"):
+        labels = f"-l mesh.service={name} -l mesh.port=8080 --network shop_default"
+        host.sh(f"docker run -d --name {name} {labels} {check} box httpd -f -p 8080 -h /www")
+    for name in ("sick-tcp", "sick-http"):
+        shown = f"mesh service show {name}"
+        eventually(name, 30, lambda shown=shown: "is unhealthy" in host.attempt(shown))
+        gets(host, "shop-app-1", f"{name}:8080/health", "ok")
+    host.sh("docker rm -f sick-tcp sick-http")
+
+
+def senders(host: ContainerHost) -> None:
+    """A line that was sent after a successful connect arrives, although the receiver was down."""
+    labels = "-l mesh.service=sick-tcp -l mesh.port=8080 --network shop_default"
+    host.sh(f"docker run -d --name sink {labels} -v /srv:/out box sleep 9999")
+    host.write("/srv/receive", "exec nc -ll -p 8080 -e dd of=/out/got oflag=append conv=notrunc\n")
+    host.sh("docker exec -d sink sh /out/receive")
+    pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-app-1")
+    address = host.address_of("sink")
+
+    def send(line: str) -> bool:
+        command = f"echo {line} | nsenter -t {pid} -n socat -u - TCP:{address}:8080 && echo sent"
+        return host.attempt(command) == "sent"
+
+    def received() -> set[str]:
+        return set(host.attempt("cat /srv/got").split())
+
+    eventually("the receiver is up", 30, lambda: send("up") and "up" in received())
+    host.sh("docker exec sink killall nc")
+    sent = {line for line in ("one", "two", "three") if send(line)}
+    host.sh("docker exec -d sink sh /out/receive")
+    eventually("the receiver is back", 30, lambda: send("back") and "back" in received())
+    eventually(f"{sent} arrive", 30, lambda: sent <= received())
+    host.sh("docker rm -f sink")
 
 
 def managed_file(host: ContainerHost) -> None:

@@ -11,6 +11,7 @@ use super::{FollowerDeps, RETRY_PAUSE};
 use crate::containers::claim::Claim;
 use crate::containers::neighbors::{ADDRESSES_MAX, Directory, NeighborTable};
 use crate::containers::protocol::{self, ListedContainer, Listing, Request};
+use crate::health::PLATFORM_CHECK;
 
 /// Returns where addresses lead now, and whether that may change without a new listing or report.
 pub(super) fn directory(
@@ -18,10 +19,19 @@ pub(super) fn directory(
 ) -> (Directory, bool) {
     let (report, mut is_unsettled) = (deps.health.borrow().clone(), false);
     let health = |listed: &ListedContainer| Some(report.get(&listed.instance()?)?.health);
+    // The engine's verdict does not close an address without the mesh either.
+    let passes_own_checks = |listed: &ListedContainer| {
+        let checks = listed.instance().and_then(|id| report.get(&id)).map(|it| &it.checks);
+        checks.is_some_and(|all| {
+            all.contains_key(PLATFORM_CHECK)
+                && all.iter().all(|(name, check)| check.passing || name == PLATFORM_CHECK)
+        })
+    };
     let is_served = |listed: &ListedContainer, claim: &Claim| {
         // Pods wait for a ClusterIP, which refuses while it has no ready backend.
         if listed.platform() == ContainerPlatform::Kubernetes
             || matches!(health(listed), Some(Health::Passing | Health::Draining))
+            || passes_own_checks(listed)
         {
             return true;
         }

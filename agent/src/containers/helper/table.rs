@@ -506,14 +506,23 @@ impl TableState {
                 (path.display().to_string(), "correct the file; its last valid contents apply");
             faults.insert(path.clone(), (format!("{path}: {error}"), fix.to_owned()));
         }
+        // Setting a key cuts off the services that it does not list, so its remedy names them all.
+        let mut ungranted = BTreeMap::<_, BTreeMap<_, _>>::new();
         for entry in self.entries.values().filter(|entry| entry.is_decided) {
             let listed = &entry.record.listed;
             let Some(service) = listed.service().filter(|_| listed.attachment.is_ok()) else {
                 continue;
             };
             for Ungranted { label, key, .. } in self.ungranted(entry) {
+                let labels = ungranted.entry((listed.platform(), key)).or_default();
+                labels.insert(service.to_string(), label);
+            }
+        }
+        for ((platform, key), labels) in ungranted {
+            let all = Vec::from_iter(labels.keys().map(String::as_str)).join(", ");
+            for (service, label) in labels {
                 let message = format!("{service} has the label mesh.{label} without a grant");
-                let fix = remedy::grant_label(key, &service, listed.platform()).into();
+                let fix = remedy::grant_label(key, &all, platform).into();
                 faults.insert(format!("{service} {key}"), (message, fix));
             }
         }

@@ -106,14 +106,11 @@ fn is_settled(config: &ProxyConfig, neighbor: &Neighbor) -> bool {
     let Some(member) = &neighbor.member else { return true };
     let mut all = config.endpoints_of(&member.service);
     member.endpoint(config).is_some_and(|endpoint| {
+        // Only a container on this host is known by its full name, and its port is open.
         endpoint.state == EndpointState::Draining
-            || is_http(config, &member.service) && all.any(|other| other.state.usable())
+            || endpoint.instance.as_str() == member.instance
+            || config.is_http(&member.service) && all.any(|other| other.state.usable())
     })
-}
-
-fn is_http(config: &ProxyConfig, service: &ServiceName) -> bool {
-    let protocol = config.snapshot.routes.get(service).and_then(|routes| routes.protocol);
-    protocol.is_some_and(|protocol| protocol.is_http())
 }
 
 /// Other instances serve the HTTP requests of one that cannot, but never its TCP connections. While
@@ -122,15 +119,14 @@ fn destination(config: &ProxyConfig, neighbor: &Neighbor, is_unregistered: bool)
     let Some(member @ Member { service, port, .. }) = &neighbor.member else {
         return NeighborChoice::Outside(neighbor.address);
     };
-    let is_http = is_http(config, service);
+    let is_http = config.is_http(service);
     let is_interchangeable = is_http || config.endpoints_of(service).count() == 1;
     let instance = match member.endpoint(config) {
-        Some(endpoint) if is_http && !endpoint.state.usable() => None,
-        Some(Endpoint { node, instance, .. }) => Some(Arc::new(InstanceTarget {
-            service: service.clone(),
-            node: node.clone(),
-            instance: instance.clone(),
-        })),
+        Some(Endpoint { node, instance, state, .. }) => {
+            let (service, node, instance) = (service.clone(), node.clone(), instance.clone());
+            let target = InstanceTarget { service, node, instance };
+            (!is_http || state.usable() || target.is_last_resort(config)).then(|| Arc::new(target))
+        }
         None if is_unregistered && is_interchangeable => None,
         None => return NeighborChoice::Outside(neighbor.address),
     };

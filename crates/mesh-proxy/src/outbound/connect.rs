@@ -94,10 +94,10 @@ impl TcpRouteDecision {
         (snapshot, routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
     ) -> Self {
         let Destination { service, instance, path, port, .. } = destination.clone();
-        let is_for_member = instance.is_some()
-            && worker.shared.config.read_service(&service, |settings| {
-                path.is_some() || settings.clustered || destination.is_member_port(settings)
-            });
+        let is_for_member = instance.as_ref().is_some_and(|target| {
+            target.is_pinned(worker, path, destination.is_neighbor)
+                || worker.shared.config.read_service(&service, |it| destination.is_member_port(it))
+        });
         let least = if is_for_member { MEMBER_CONNECT_TIMEOUT } else { Duration::ZERO };
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms).max(least);
         Self {

@@ -180,7 +180,7 @@ impl<'a, 's> Exchange<'a, 's> {
         headers::from_caller(fields);
         headers::pass_expectation(fields, version, upgrade, interim);
         if let TargetMode::Instance(target) = target_mode
-            && target.is_pinned(worker, local.path.as_deref().copied())
+            && local.is_pinned(target)
         {
             fields.set(headers::MEMBER, b"1");
         }
@@ -351,7 +351,7 @@ impl<'a, 's> Exchange<'a, 's> {
             TargetMode::Instance(target) if local.redirect.is_some() => worker
                 .shared
                 .config
-                .read(|config| is_usable(config, target))
+                .read(|config| is_usable(config, target) || target.is_last_resort(config))
                 .then(|| target.clone()),
             TargetMode::Instance(target) => target.follow_failover(worker, source),
             TargetMode::Fixed(_) | TargetMode::ByHost | TargetMode::Intercepted(_) => None,
@@ -365,8 +365,11 @@ impl<'a, 's> Exchange<'a, 's> {
         self.info.service = Some(service.clone());
         let mut decision = match (self.site.as_ref().and_then(|site| site.subset), instance) {
             (Some(subset), _) => RouteDecision::without_route(found, Some(subset.clone())),
-            (None, instance @ Some(_)) => RouteDecision::without_route(found, None)
-                .for_instance(instance, local.path.as_deref().copied()),
+            (None, Some(target)) => RouteDecision {
+                is_pinned: local.is_pinned(&target),
+                ..RouteDecision::without_route(found, None)
+                    .for_instance(Some(target), local.path.as_deref().copied())
+            },
             // Routes describe the main port.
             (None, None) if local.port != 0 => RouteDecision::without_route(found, None),
             (None, None) => {

@@ -17,7 +17,7 @@ use super::{CallerIdentity, ServeFuture, serve_target};
 use crate::shares::LocalCaller;
 use crate::state::members::HostPath;
 pub use crate::state::members::InstanceTarget;
-use crate::state::model::ServiceConfig;
+use crate::state::model::{ProxyConfig, ServiceConfig};
 use crate::state::source_port::SourcePort;
 use crate::upstream::endpoints::PickParams;
 use crate::worker::Worker;
@@ -166,9 +166,26 @@ impl InstanceTarget {
     }
 
     /// Returns whether the instance is reached whatever its health.
-    pub(super) fn is_pinned(&self, worker: &Worker, path: Option<HostPath>) -> bool {
+    pub(super) fn is_pinned(
+        &self, worker: &Worker, path: Option<HostPath>, is_neighbor: bool,
+    ) -> bool {
         path.is_some()
-            || worker.shared.config.read_service(&self.service, |settings| settings.clustered)
+            || worker.shared.config.read(|config| {
+                config.service(&self.service).clustered
+                    || is_neighbor && self.is_last_resort(config)
+            })
+    }
+
+    /// Returns whether the instance is unhealthy, and no other can take a neighbor's calls to it.
+    /// Without the mesh, a container's address works whatever its platform says about its health.
+    pub(crate) fn is_last_resort(&self, config: &ProxyConfig) -> bool {
+        let is_critical = |one: &Endpoint| {
+            (&one.node, &one.instance, one.state)
+                == (&self.node, &self.instance, EndpointState::Critical)
+        };
+        let all = || config.endpoints_of(&self.service);
+        all().any(is_critical)
+            && !(config.is_http(&self.service) && all().any(|other| other.state.usable()))
     }
 }
 

@@ -51,7 +51,9 @@ impl RedirectWatch {
     /// Watches a container's connection to the address of the container `target`.
     pub(super) fn of_neighbor(worker: &Worker, target: &Arc<InstanceTarget>) -> Box<Self> {
         let target = Arc::clone(target);
-        Self::until(worker, move |config| is_usable(config, &target))
+        Self::until(worker, move |config| {
+            is_usable(config, &target) || target.is_last_resort(config)
+        })
     }
 
     fn until(

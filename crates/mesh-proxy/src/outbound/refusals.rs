@@ -41,8 +41,10 @@ impl Worker {
              although no instance could take the connection ({total} bytes since the agent started)"
         );
         let fix = self.shared.config.read_service(service, |settings| {
+            // Agents see this attribute on containers too. No host has the port of either.
+            let has_containers = settings.all_attributes().any(|of| of.unix_socket);
             match (
-                settings.external.is_some() || settings.import.is_some(),
+                settings.external.is_some() || settings.import.is_some() || has_containers,
                 settings.pins_addresses(),
             ) {
                 (true, _) => remedy::resend_data(service),

@@ -508,11 +508,7 @@ impl<'a> OutboundRequest<'a> {
         &self, pick_params: &PickParams<'e>, port: u16, tried: &mut Vec<&'e Endpoint>,
     ) -> Option<&'e Endpoint> {
         if let Some(target) = &self.decision.instance {
-            return target.pick(
-                self.worker,
-                pick_params,
-                target.is_pinned(self.worker, self.decision.path),
-            );
+            return target.pick(self.worker, pick_params, self.decision.is_pinned);
         }
         if let Some(pinned) = self
             .client

@@ -50,6 +50,8 @@ pub(super) struct RouteDecision {
     pub(super) instance: Option<Arc<InstanceTarget>>,
     /// The path that the link to that instance must take.
     pub(super) path: Option<HostPath>,
+    /// Whether that instance gets the request whatever its health.
+    pub(super) is_pinned: bool,
     pub(super) timeout: Duration,
     /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
     /// does not count against the endpoint.
@@ -94,6 +96,7 @@ impl RouteDecision {
             routed_subset: None,
             instance: None,
             path: None,
+            is_pinned: false,
         }
     }
 
@@ -129,6 +132,7 @@ impl RouteDecision {
             routed_subset: None,
             instance: None,
             path: None,
+            is_pinned: false,
         }
     }
 
@@ -258,5 +262,6 @@ fn decide_route(
         routed_subset: None,
         instance: None,
         path: None,
+        is_pinned: false,
     })
 }

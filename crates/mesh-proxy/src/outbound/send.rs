@@ -249,7 +249,7 @@ impl OutboundRequest<'_> {
             cause if cause.unprocessed() => Outcome::Unseen,
             _ => Outcome::Broken,
         };
-        let outcome = Some(outcome).filter(|_| !matches!(error, RequestError::Rejected(_)));
+        let outcome = (!matches!(error, RequestError::Rejected(_))).then_some(outcome);
         let body = body.filter(|_| cause.unprocessed()).map(Box::new);
         FailedAttempt { error, outcome, body, stale: !link.is_open() }
     }

@@ -75,11 +75,40 @@ pub(super) async fn serve(
 ) {
     // Unless the relay finishes, the caller gets a reset.
     caller.abort();
+    let again =
+        destination.0.is_neighbor.then(|| Box::new((source.clone(), destination.0.clone())));
     let end = &mut caller;
     let has_left = move || has_closed(end);
     // Boxed, so that this state is freed once relaying starts.
-    let dialed = Box::pin(dial(worker, source, destination, routes, (has_left, close))).await;
+    let mut dialed = Box::pin(dial(worker, source, destination, routes, (has_left, close))).await;
+    if let Some(call) = again {
+        dialed = Box::pin(redial_for_sender(worker, &mut caller, *call, dialed, close)).await;
+    }
     serve_dialed(worker, caller, dialed, close).await;
+}
+
+/// Dials again while a container is down, if `caller` has written and closed. Its `connect` has
+/// succeeded where a direct one would have failed, so it takes its data for delivered. Any other
+/// caller learns of the failure by a reset.
+async fn redial_for_sender(
+    worker: &Arc<Worker>, caller: &mut impl Transport,
+    (source, destination): (Result<CallerIdentity, RequestError>, Destination),
+    mut dialed: Box<Dialed>, close: &CloseSignal,
+) -> Box<Dialed> {
+    let started_at = Instant::now();
+    while let Err(
+        RequestError::Connect(_) | RequestError::NoEndpoint(_) | RequestError::NotHosted(_),
+    ) = dialed.connected
+        && started_at.elapsed() < CONNECT_MAX
+        && timeout(REFUSAL_DELAY_MAX.max(started_at.elapsed() / 8), close.closed()).await.is_err()
+        && has_closed(caller)
+        && tcp::unread_bytes(caller.plain_socket()) > 0
+    {
+        let routes = worker.wait_for_routes(&destination.service).await;
+        let destination = (destination.clone(), false);
+        dialed = dial(worker, source.clone(), destination, routes, (|| false, close)).await;
+    }
+    dialed
 }
 
 /// The outcome of connecting for a caller.

@@ -9,6 +9,12 @@ use mesh_core::resource::Endpoint;
 use super::ProxyConfig;
 
 impl ProxyConfig {
+    /// Returns whether `service` is known to speak HTTP.
+    pub(crate) fn is_http(&self, service: &ServiceName) -> bool {
+        let protocol = self.snapshot.routes.get(service).and_then(|routes| routes.protocol);
+        protocol.is_some_and(|protocol| protocol.is_http())
+    }
+
     /// Returns the endpoints of `service` that run.
     pub(crate) fn endpoints_of<'a>(
         &'a self, service: &ServiceName,
