@@ -39,6 +39,8 @@ use crate::rpc_codec::write;
 pub(crate) const ADD: &str = "exchanges";
 pub(crate) const SYMPTOMS: &str = "symptoms";
 
+/// The period of a rollout's signals.
+pub(crate) const RECENT_MS: u64 = 30_000;
 const STEP_EVERY: Duration = Duration::from_secs(1);
 /// A step is followed by a pause of this many times its length, up to half of a report's period.
 const PAUSE_FACTOR: u32 = 4;
@@ -150,7 +152,6 @@ impl Exchanges {
     /// Brings the `signals` for the rollout of `record` up to date.
     pub(crate) fn update_signals(&self, record: &RolloutRecord, signals: &mut ServiceSignals) {
         const BEFORE_MS: u64 = 3_600_000;
-        const RECENT_MS: u64 = 30_000;
         let (history, now) = (self.history.lock().unpoisoned(), clock::now());
         let service = &record.spec.service;
         if record.step == 0 || signals.began_at.is_none() {

@@ -330,8 +330,13 @@ fn assemble(
     let credentials = Arc::new(credentials);
     let autoscaler = Autoscaler::new(node.clone(), Arc::clone(&flows), &deps.registry);
     let (agents, exchanges) = (Arc::clone(&liveness.agents), Arc::new(Exchanges::new(load)));
-    let rollouts =
-        RolloutController::new(node.clone(), agents, Arc::clone(&autoscaler), exchanges.clone());
+    let rollouts = RolloutController::new(
+        node.clone(),
+        agents,
+        Arc::clone(&autoscaler),
+        exchanges.clone(),
+        Arc::clone(&flows),
+    );
     let rollouts = Arc::new(rollouts);
     let quotas = Arc::new(crate::usage::quotas::QuotaBalancer::new(node.clone()));
     let distributor = Arc::new(Distributor {

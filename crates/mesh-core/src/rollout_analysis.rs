@@ -330,8 +330,13 @@ impl CanaryAnalysis {
             return Some(self.explain(record, &WaitReason::Requests(TIMED_MIN - canary), now));
         }
         // Without traffic to stable, nothing would settle a doubt.
-        if record.share() == Percent::ALL || !self.has_stable {
+        if record.share() == Percent::ALL {
             return None;
+        }
+        // A hold outlasts stable, but nothing less is worth waiting for then.
+        if !self.has_stable {
+            let (_, text) = worst.filter(|(certainty, _)| *certainty >= Certainty::Probable)?;
+            return Some(format!("holding, because {text}; {}", override_hint(record)));
         }
         let patience_ms = record.spec.every_ms.saturating_mul(2).min(10 * WINDOW_MS);
         let (left_ms, least) = match is_last {

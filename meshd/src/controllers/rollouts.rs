@@ -15,6 +15,7 @@ use callers::CallerCache;
 use mesh_core::api::{PeerReport, RolloutDetail, RolloutExtras, RolloutList};
 use mesh_core::command::CommandKind;
 use mesh_core::compile;
+use mesh_core::flow::FlowKey;
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
 use mesh_core::policy::{Rollout, name_at};
 use mesh_core::rollout::{
@@ -25,11 +26,13 @@ use mesh_core::rollout_analysis::CanaryAnalysis;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::trust::Principal;
+use mesh_net::clock;
 use mesh_raft::Node;
 use mesh_sys::sync::Unpoisoned;
 
 use super::scale::Autoscaler;
-use crate::exchanges::Exchanges;
+use crate::exchanges::{Exchanges, RECENT_MS};
+use crate::flows::{FlowQuery, Flows};
 use crate::leader::ReportSink;
 use crate::liveness::Agents;
 
@@ -53,6 +56,7 @@ pub(crate) struct RolloutController {
     agents: Arc<Agents>,
     autoscaler: Arc<Autoscaler>,
     exchanges: Arc<Exchanges>,
+    flows: Arc<Flows>,
     table: Mutex<RolloutTable>,
 }
 
@@ -78,8 +82,9 @@ struct TrialCounts {
 impl RolloutController {
     pub(crate) fn new(
         node: Node, agents: Arc<Agents>, autoscaler: Arc<Autoscaler>, exchanges: Arc<Exchanges>,
+        flows: Arc<Flows>,
     ) -> Self {
-        Self { node, agents, autoscaler, exchanges, table: Mutex::default() }
+        Self { node, agents, autoscaler, exchanges, flows, table: Mutex::default() }
     }
 
     /// Proposes the changes that are due, if this server is the leader.
@@ -200,7 +205,11 @@ impl RolloutController {
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
             let mut signals = std::mem::take(&mut table.analysis(record, now).signals);
             self.exchanges.update_signals(record, &mut signals);
-            table.baselines.keep(record, &mut signals.before, now);
+            let running_ms = signals.began_at.map_or(0, |began_at| clock::now().since(began_at));
+            let strays = |since_ms| self.stray_calls(record, since_ms);
+            let strays_before = || strays(u64::MAX).saturating_sub(strays(running_ms));
+            let recent = if record.step > 0 { strays(running_ms.min(RECENT_MS)) } else { 0 };
+            table.baselines.keep(record, &mut signals, now, (strays_before, recent));
             let analysis = table.analysis(record, now);
             analysis.signals = signals;
             let next = analysis.decide(&state, record, self.capacity(&state, record), now);
@@ -216,6 +225,14 @@ impl RolloutController {
             });
         }
         changes
+    }
+
+    /// Counts the service's calls to names that are no service. They are no exchanges, only flows.
+    fn stray_calls(&self, record: &RolloutRecord, since_ms: u64) -> u64 {
+        let service = record.spec.service.as_str();
+        let filter = |key: &FlowKey| key.src == service && key.dst == baselines::UNKNOWN;
+        let found = self.flows.flows(&FlowQuery { since_ms, filter, series: false }, clock::now());
+        found.flows.iter().map(|flow| flow.sums.calls).fold(0, u64::saturating_add)
     }
 
     fn capacity(&self, state: &MeshState, record: &RolloutRecord) -> Capacity {

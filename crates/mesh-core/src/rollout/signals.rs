@@ -24,7 +24,7 @@ const SHORT_REPORTS_MIN: u32 = 6;
 pub struct ServiceExchanges {
     /// Those that it has served.
     pub served: Sample,
-    /// Its own calls, by callee.
+    /// Its own calls, by callee. Those to names that are no service are under `unknown`.
     pub calls: BTreeMap<ServiceName, Sample>,
 }
 
@@ -54,8 +54,16 @@ impl ServiceSignals {
         };
         self.recent.calls.iter().find_map(|(callee, recent)| {
             let before = self.before.calls.get(callee).cloned().unwrap_or_default();
-            let figures = rise(recent, &before, is_bad)?;
-            Some(format!("the service's calls to {callee} fail or are denied: {figures}"))
+            if let Some(figures) = rise(recent, &before, is_bad) {
+                return Some(match callee.as_str() {
+                    "unknown" => format!("the service calls names that are no service: {figures}"),
+                    _ => format!("the service's calls to {callee} fail or are denied: {figures}"),
+                });
+            }
+            // A new callee may be one that usually responds with 404, such as a cache.
+            let is_4xx = |outcome, _| outcome == AttemptOutcome::ClientError;
+            let figures = rise(recent, &before, is_4xx).filter(|_| before.count > 0)?;
+            Some(format!("the service's calls to {callee} get more 4xx responses: {figures}"))
         })
     }
 

@@ -266,6 +266,10 @@ fn failing_calls_crashes_and_shared_harm_hold_a_canary_that_answers_well() {
         signals.recent.calls.insert(name("db"), sample(recent, ServerError));
         signals
     };
+    let mut wrong_path = calls(0, 0);
+    wrong_path.recent.calls.insert(name("db"), sample(100, ClientError));
+    let mut new_cache = wrong_path.clone();
+    new_cache.before.calls.clear();
     let mut short_past = calls(0, 100);
     short_past.before.calls.values_mut().for_each(|sample| sample.count = 10);
     let troubles = |all: &[(&str, u32, u32)]| {
@@ -286,6 +290,8 @@ fn failing_calls_crashes_and_shared_harm_hold_a_canary_that_answers_well() {
         (calls(0, 100), [0.0; 2], Some("calls to db fail")),
         (short_past, [0.0; 2], Some("before the rollout 0 of 10")),
         (calls(90, 100), [0.0; 2], None),
+        (wrong_path, [0.0; 2], Some("calls to db get more 4xx responses")),
+        (new_cache, [0.0; 2], None),
         (troubles(&[("two", 1, 1)]), [0.0; 2], Some("a/two was killed for memory")),
         (troubles(&[("two", 1, 0), ("two", 1, 0)]), [0.0; 2], Some("has restarted 2 times")),
         (troubles(&[("two", 1, 0), ("one", 5, 5)]), [0.0; 2], None),
@@ -348,6 +354,18 @@ fn fix_may_be_slow_or_redirect_but_not_serve_what_stable_refuses() {
         });
         assert_eq!(end.record.phase, phase, "{stable:?} {canary:?}: {}", end.message);
     }
+}
+
+#[test]
+fn hold_outlasts_the_stable_subset() {
+    let traffic = Traffic { rate: 4, routes: 3, spread: 2.0 };
+    let mut held = Simulation::new(&cluster(KEYS)).run(&mut TestRng(1), traffic, |request| {
+        ((!request.is_canary && request.labels[0] == 0).then_some((ClientError, 2)), 1.0)
+    });
+    let without_stable = Capacity { stable: 0, ..HEALTHY };
+    let next = held.analysis.decide(&held.state, &held.record, without_stable, held.now);
+    assert_eq!(next.action, None, "{}", next.message);
+    assert!(next.message.starts_with("holding, because"), "{}", next.message);
 }
 
 #[test]
