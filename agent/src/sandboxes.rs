@@ -51,7 +51,7 @@ pub(crate) async fn report(
     mut host: watch::Receiver<Arc<Host>>, store: Arc<ConfigStore>, status: Arc<StatusRegistry>,
 ) {
     let (mut seen, mut found) = (BTreeSet::new(), BTreeMap::<String, String>::new());
-    for check in 1_u64.. {
+    for check in 1..=u64::MAX {
         sleep(CHECK_INTERVAL).await;
         let is_needed = store.current().services().any(|(_, it)| it.transparent == Some(true));
         let running = if is_needed { running_units() } else { BTreeSet::new() };

@@ -24,9 +24,9 @@ pub fn binary(name: &str) -> PathBuf {
     let folder = given.unwrap_or_else(|| {
         let own = std::env::current_exe().expect("the test's own path");
         let folder = own.parent().expect("target/PROFILE");
-        // Test binaries are in the `deps` subdirectory.
-        let deps = folder.ends_with("deps").then(|| folder.parent()).flatten();
-        deps.unwrap_or(folder).to_owned()
+        // Test binaries are in its subdirectory `build/PACKAGE/HASH/out`.
+        let profile = folder.ends_with("out").then(|| folder.ancestors().nth(4)).flatten();
+        profile.unwrap_or(folder).to_owned()
     });
     let path = folder.join(name);
     assert!(path.is_file(), "{} is missing: run `cargo build --workspace` first", path.display());

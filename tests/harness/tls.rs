@@ -87,7 +87,12 @@ impl RealCa {
     /// # Panics
     /// If it cannot be signed.
     pub fn leaf(&self, role: CaRole, uris: &[String], life: (i64, i64)) -> ClientCert {
-        self.leaf_of(role, uris, life, KeyPair::generate().expect("a key"))
+        self.leaf_of(
+            role,
+            uris,
+            life,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+        )
     }
 
     /// Like `RealCa::leaf`, but for an existing key.

@@ -1,7 +1,5 @@
 //! `mesh-long`: runs a soak or stress test and writes its result.
 
-#![expect(clippy::expect_used, reason = "a test program reports failure by panicking")]
-
 mod cleanup;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

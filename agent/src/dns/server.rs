@@ -72,7 +72,7 @@ pub(super) async fn serve_all(
         before.into_values().for_each(|(_, task)| task.abort());
         while tasks.try_join_next().is_some() {}
         if sockets.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     }
 }

@@ -181,7 +181,7 @@ impl<'a> OperatorSignIn<'a> {
         &self, code: &str, verifier: &str,
     ) -> Result<Person, SignInError> {
         let mut form = vec![("grant_type", DEVICE_GRANT), ("device_code", code)];
-        form.extend(Some(("code_verifier", verifier)).filter(|_| !verifier.is_empty()));
+        form.extend((!verifier.is_empty()).then_some(("code_verifier", verifier)));
         self.redeem(&form, None).await
     }
 

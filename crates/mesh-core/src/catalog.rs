@@ -88,8 +88,8 @@ impl FromStr for KeyHash {
         if text.len() != 64 {
             return Err(invalid());
         }
-        for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let (high, low) = (digit(pair[0]), digit(pair[1]));
+        for (byte, pair) in out.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
+            let [high, low] = pair.map(digit);
             *byte = high.zip(low).map(|(h, l)| h << 4 | l).ok_or_else(invalid)?;
         }
         Ok(Self(out))

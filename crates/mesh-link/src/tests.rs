@@ -242,7 +242,7 @@ async fn drained_link_is_read_until_peer_finishes() {
             tokio::time::sleep(CLOSE_TIMEOUT * 4 / 5).await;
             far.write_all(&wire).await.expect("the link is still being read");
         }
-        let far = Some(far).filter(|_| !leaves);
+        let far = (!leaves).then_some(far);
         assert_eq!(within_timeout(outcome).await.unwrap(), Ok(()), "leaves: {leaves}");
         drop(far);
     }

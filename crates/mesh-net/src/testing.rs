@@ -55,12 +55,12 @@ impl TestCa {
     /// Creates a CA for `trust_domain` and the datacenter `dc1`.
     pub fn new(trust_domain: &str) -> Self {
         let trust_domain: TrustDomain = trust_domain.parse().expect("a trust domain");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let root = CertifiedIssuer::self_signed(authority("mesh root", None), key).expect("a root");
         let intermediates = CaRole::ALL.into_iter().map(|role| {
             let id = SpiffeId::ca(&trust_domain, role);
             let params = authority(role.as_str(), Some(&id));
-            let key = KeyPair::generate().expect("a key");
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
             (role, CertifiedIssuer::signed_by(params, key, &root).expect("an intermediate"))
         });
         let intermediates = intermediates.collect();
@@ -149,7 +149,7 @@ impl TestCa {
         let issuer = &self.intermediates[&role];
         let mut params = leaf_params(id);
         change(&mut params);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let leaf = params.signed_by(&key, issuer).expect("a leaf");
         let chain_pem = format!("{}{}{}", leaf.pem(), issuer.pem(), self.root.pem());
         TestLeaf { chain_pem, key_der: key.serialize_der() }
@@ -166,12 +166,12 @@ impl TestCa {
 
     /// Issues a leaf for `id` that is signed by another leaf.
     pub fn leaf_by_leaf(&self, id: &SpiffeId) -> TestLeaf {
-        let parent_key = KeyPair::generate().expect("a key");
+        let parent_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let parent_params = leaf_params(&self.service_id("parent"));
         let service = &self.intermediates[&CaRole::Service];
         let parent =
             CertifiedIssuer::signed_by(parent_params, parent_key, service).expect("a leaf");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let leaf = leaf_params(id).signed_by(&key, &parent).expect("a leaf");
         let chain_pem = format!("{}{}{}", leaf.pem(), parent.pem(), service.pem());
         TestLeaf { chain_pem, key_der: key.serialize_der() }
@@ -179,7 +179,7 @@ impl TestCa {
 
     /// Issues a leaf for `id` that is signed directly by the root.
     pub fn leaf_by_root(&self, id: &SpiffeId) -> TestLeaf {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let leaf = leaf_params(id).signed_by(&key, &self.root).expect("a leaf");
         let chain_pem = format!("{}{}", leaf.pem(), self.root.pem());
         TestLeaf { chain_pem, key_der: key.serialize_der() }

@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,7 +28,7 @@ use crate::leader_lease::Quorum;
 use crate::peers::{Peer, Peers};
 use crate::replication_stream::ReplicationStream;
 use crate::types::{RaftConfig, ServerNode};
-use crate::wire::{self, Append, SnapshotHead, millis};
+use crate::wire::{self, Append, RequestVote, SnapshotHead, millis};
 
 /// The minimum interval between snapshots to the same member.
 const SNAPSHOTS_APART: Duration = Duration::from_secs(2);
@@ -166,14 +166,14 @@ fn encode_append(
 }
 
 /// The stream of a follower's responses, one per message.
-type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<RaftConfig>, RPCError<RaftConfig>>>;
+type Responses<'s> = BoxStream<'s, Result<AppendResult<RaftConfig>, RPCError<RaftConfig>>>;
 
 impl RaftNetworkV2<RaftConfig> for Network {
     type SnapshotData = Arc<ClusterState>;
 
     async fn append_entries(
         &mut self, rpc: AppendEntriesRequest<RaftConfig>, option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftConfig>, RPCError<RaftConfig>> {
+    ) -> Result<AppendResult<RaftConfig>, RPCError<RaftConfig>> {
         let limit = self.append_timeout.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
         let committed = self.commit_progress.next(rpc.leader_commit.map(|last| last.index));
@@ -182,19 +182,22 @@ impl RaftNetworkV2<RaftConfig> for Network {
         let body = encode_append(&Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
         let deadline = Instant::now() + limit;
-        if let Some(stream) = &mut self.stream
+        let response = if let Some(stream) = &mut self.stream
             && let Some(response) =
                 stream.append(&body, deadline).await.map_err(|e| Unreachable::new(&e))?
         {
-            return Ok(response);
-        }
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        Ok(self.send(wire::APPEND, body.into(), remaining).await?)
+            response
+        } else {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            self.send(wire::APPEND, body.into(), remaining).await?
+        };
+        let result = response.into_result(rpc.prev_log_id, rpc.last_log_id());
+        Ok(result.ok_or_else(|| Unreachable::from_string("conflict at the start of the log"))?)
     }
 
     fn stream_append<'s, S>(
         &'s mut self, input: S, option: RPCOption,
-    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<RaftConfig>>>
+    ) -> BoxFuture<'s, Result<Responses<'s>, RPCError<RaftConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<RaftConfig>> + Send + Unpin + 'static,
     {
@@ -205,13 +208,13 @@ impl RaftNetworkV2<RaftConfig> for Network {
     async fn vote(
         &mut self, rpc: VoteRequest<RaftConfig>, option: RPCOption,
     ) -> Result<VoteResponse<RaftConfig>, RPCError<RaftConfig>> {
-        Ok(self.call(wire::VOTE, &rpc, option.hard_ttl()).await?)
+        Ok(self.call(wire::VOTE, &RequestVote::from(rpc), option.hard_ttl()).await?)
     }
 
     async fn pre_vote(
         &mut self, rpc: VoteRequest<RaftConfig>, option: RPCOption,
     ) -> Result<VoteResponse<RaftConfig>, RPCError<RaftConfig>> {
-        Ok(self.call(wire::PRE_VOTE, &rpc, option.hard_ttl()).await?)
+        Ok(self.call(wire::PRE_VOTE, &RequestVote::from(rpc), option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
@@ -257,6 +260,7 @@ mod tests {
 
     use mesh_net::testing::TestCa;
     use openraft::alias::LeaderIdOf;
+    use openraft::raft::AppendError;
     use openraft::vote::{RaftLeaderId, RaftVote};
     use tokio::io::copy_bidirectional;
     use tokio::net::{TcpListener, TcpStream};
@@ -307,7 +311,7 @@ mod tests {
         let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
         let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
         let response = network.append_entries(stale_append(), RPCOption::new(Duration::ZERO)).await;
-        assert!(matches!(response, Ok(AppendEntriesResponse::HigherVote(_))), "{response:?}");
+        assert!(matches!(response, Ok(Err(AppendError::HigherVote(_)))), "{response:?}");
         network.stream.is_some_and(|stream| stream.is_open())
     }
 

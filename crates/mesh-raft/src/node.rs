@@ -48,7 +48,7 @@ const CHANGES_MAX: usize = 16;
 /// This server's Raft instance. Clones share it. Stop it with `Node::shutdown`.
 #[derive(Clone)]
 pub struct Node {
-    cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Cluster>,
     wal: Wal,
     app: Arc<OnceLock<Arc<dyn AppHandler>>>,
     tasks: Arc<Mutex<JoinSet<()>>>,

@@ -57,10 +57,6 @@ pub struct Options {
     pub level: u32,
     /// The options of the write-ahead log.
     pub wal: wal::Options,
-    /// Enables openraft's default behavior for a restarted leader, which the simulation must detect
-    /// as wrong.
-    #[cfg(test)]
-    pub(crate) leader_restore: bool,
     /// Makes the Raft port behave like a release without replication streams.
     #[cfg(test)]
     pub(crate) without_replication_stream: bool,
@@ -75,8 +71,6 @@ impl Default for Options {
             checkpoint_bytes: 32 << 20,
             level: FEATURE_LEVEL,
             wal: wal::Options::default(),
-            #[cfg(test)]
-            leader_restore: false,
             #[cfg(test)]
             without_replication_stream: false,
         }
@@ -120,13 +114,9 @@ impl Options {
             // A follower that was reverted to a snapshot of its machine gets the lost entries
             // again.
             allow_log_reversion: Some(true),
-            // A leader sends entries before its own disk has them, so after a restart it must not
-            // resume its term. It would assign the same log IDs to different entries, and serve
-            // reads from a state that lacks acknowledged writes. openraft's default allows that.
-            #[cfg(not(test))]
+            // A leader sends entries before its own disk has them, so after a restart its log may
+            // be shorter than its followers'. It waits for an ordinary election.
             enable_leader_restore: Some(false),
-            #[cfg(test)]
-            enable_leader_restore: Some(self.leader_restore),
             ..Config::default()
         };
         config.validate().map(Arc::new)

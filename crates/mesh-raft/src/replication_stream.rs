@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use bytes::Buf;
 use mesh_net::tls::{PeerIdentity, Svid};
-use openraft::raft::AppendEntriesResponse;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -24,8 +23,7 @@ use tokio_rustls::client::TlsStream;
 use crate::codec;
 use crate::peers::{self, CallError, KEEP_ALIVE, Peer, describe};
 use crate::service::{RpcFailure, SERVICE_BODY_MAX, Service};
-use crate::types::RaftConfig;
-use crate::wire::{self, Caller, SERVER_HANDSHAKE_MAX};
+use crate::wire::{self, Appended, Caller, SERVER_HANDSHAKE_MAX};
 
 /// A replication stream is closed once the other host has acknowledged nothing for this long.
 const REPLICATION_SILENT_MS_MAX: u32 = 4_000;
@@ -35,8 +33,6 @@ pub(crate) const CALLER_BYTES_MAX: usize = 1 << 10;
 
 /// The ALPN identifier of the protocol and its version.
 pub(crate) const ALPN: &[u8] = b"mesh-append/1";
-
-type Appended = AppendEntriesResponse<RaftConfig>;
 
 /// A follower's response to one message. The follower closes the stream after anything but `Done`.
 #[derive(Debug, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use mesh_net::tls::PeerIdentity;
 use openraft::EntryPayload;
 use openraft::alias::SnapshotOf;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::vote::RaftLeaderId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,7 +28,7 @@ use crate::codec::{self, CodecError};
 use crate::peers::describe;
 use crate::state_machine::LevelUnknown;
 use crate::types::{Payload, RaftConfig};
-use crate::wire::{self, Caller, ProposeReply, ReadReply, SnapshotHead};
+use crate::wire::{self, Appended, Caller, ProposeReply, ReadReply, RequestVote, SnapshotHead};
 
 pub(crate) const SERVICE_BODY_MAX: Duration = Duration::from_secs(60);
 
@@ -97,13 +97,9 @@ impl Service {
             wire::APPEND => {
                 write(&self.append(&read_body(body, wire::APPEND_BYTES_MAX).await?).await?)
             }
-            wire::VOTE => {
-                let rpc = read(body, wire::META_BYTES_MAX).await?;
-                write(&raft.vote(rpc).await.map_err(failed)?)
-            }
+            wire::VOTE => write(&raft.vote(self.read_vote(body).await?).await.map_err(failed)?),
             wire::PRE_VOTE => {
-                let rpc = read(body, wire::META_BYTES_MAX).await?;
-                write(&raft.pre_vote(rpc).await.map_err(failed)?)
+                write(&raft.pre_vote(self.read_vote(body).await?).await.map_err(failed)?)
             }
             wire::TRANSFER => {
                 let rpc = read(body, wire::META_BYTES_MAX).await?;
@@ -159,21 +155,26 @@ impl Service {
 
     /// Handles an encoded `wire::Append` from an authorized peer. Cancel safe, although the entries
     /// may still be appended.
-    pub(crate) async fn append(
-        &self, message: &[u8],
-    ) -> Result<AppendEntriesResponse<RaftConfig>, RpcFailure> {
+    pub(crate) async fn append(&self, message: &[u8]) -> Result<Appended, RpcFailure> {
         let wire::Append { quorum_ms, commit_us, rpc } = self.read_append(message)?;
         let (at, leader) = (Instant::now(), *rpc.vote.leader_id().node_id());
         let committed = commit_us.and_then(|age| at.checked_sub(Duration::from_micros(age)));
         if let Some((last, committed)) = rpc.leader_commit.zip(committed) {
             self.cluster.commits.note(last.index, committed);
         }
-        let response = self.cluster.raft.append_entries(rpc).await.map_err(failed)?;
-        let followed = !matches!(response, AppendEntriesResponse::HigherVote(_));
+        let response = self.cluster.raft.append_entries(rpc).await.map_err(failed)?.into();
+        let followed = !matches!(response, Appended::HigherVote(_));
         if let Some(age) = quorum_ms.filter(|_| followed) {
             self.cluster.quorum.record_report(leader, at, Duration::from_millis(age));
         }
         Ok(response)
+    }
+
+    async fn read_vote(&self, body: Body) -> Result<VoteRequest<RaftConfig>, RpcFailure> {
+        let request: RequestVote = read(body, wire::META_BYTES_MAX).await?;
+        let metrics = self.cluster.raft.metrics();
+        let own = metrics.borrow_watched().vote;
+        Ok(request.into_request(own))
     }
 
     async fn call(&self, from: ServerName, name: &str, body: Body) -> Result<Bytes, RpcFailure> {

@@ -10,10 +10,12 @@ use mesh_core::command::{Command, CommandKind, LogEntry, Outcome, ServerRecord, 
 use mesh_core::limits::RESTORE_BYTES_MAX;
 use mesh_core::name::{RequestId, ServerName};
 use mesh_core::trust::Principal;
+use openraft::raft::{AppendError, AppendResult, VoteRequest};
+use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{LogId, RaftConfig, SnapshotMeta, Vote};
 
 pub(crate) const SERVER_HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// The maximum size of a command in the log. The log accepts no record over 16 MiB.
@@ -68,6 +70,67 @@ pub(crate) struct Append<R> {
     pub(crate) commit_us: Option<u64>,
     /// openraft's request.
     pub(crate) rpc: R,
+}
+
+/// A follower's response to an `Append`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Appended {
+    Success,
+    /// The follower's log does not have the entry that precedes the new ones.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<RaftConfig>> for Appended {
+    fn from(result: AppendResult<RaftConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl Appended {
+    /// Returns openraft's result for a request with the entries after `previous`, up to `last`.
+    /// Returns `None` for a conflict at the start of the log, where none is possible.
+    pub(crate) fn into_result(
+        self, previous: Option<LogId>, last: Option<LogId>,
+    ) -> Option<AppendResult<RaftConfig>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+/// A RequestVote or pre-vote request.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RequestVote {
+    pub(crate) vote: Vote,
+    last_log_id: Option<LogId>,
+    /// Whether the leader of the previous term asked for this election, which overrides its lease.
+    #[serde(default)]
+    leadership_transfer: bool,
+}
+
+impl From<VoteRequest<RaftConfig>> for RequestVote {
+    fn from(request: VoteRequest<RaftConfig>) -> Self {
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        Self { vote, last_log_id, leadership_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
+impl RequestVote {
+    /// Returns openraft's request for a voter whose vote is `own`. A term has one leader, so a
+    /// voter whose vote is of the previous term follows the leader that asked for the election.
+    pub(crate) fn into_request(self, own: Vote) -> VoteRequest<RaftConfig> {
+        let Self { vote, last_log_id, leadership_transfer } = self;
+        let is_next_term = own.leader_id().term().checked_add(1) == Some(vote.leader_id().term());
+        let leadership_transfer_from = (leadership_transfer && is_next_term).then_some(own);
+        VoteRequest { vote, last_log_id, leadership_transfer_from }
+    }
 }
 
 /// A write, forwarded to the leader.
@@ -188,7 +251,26 @@ pub(crate) fn millis(time: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
     use super::*;
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_its_leader() {
+        let (leader, candidate) = (Vote::new_committed(4, 1), Vote::new(5, 2));
+        for from in [None, Some(leader)] {
+            let sent =
+                VoteRequest { leadership_transfer_from: from, ..VoteRequest::new(candidate, None) };
+            let bytes = codec::encode(&RequestVote::from(sent.clone())).unwrap();
+            let released = [&b"\xb3leadership_transfer"[..], &[0xc2 + u8::from(from.is_some())]];
+            assert!(bytes.ends_with(&released.concat()), "{bytes:?}");
+            let received = |own| codec::decode::<RequestVote>(&bytes).unwrap().into_request(own);
+            assert_eq!(received(leader), sent);
+            for term in [3, 5] {
+                assert_eq!(received(Vote::new_committed(term, 3)).leadership_transfer_from, None);
+            }
+        }
+    }
 
     #[test]
     fn larger_messages_get_longer_timeouts() {

@@ -26,7 +26,7 @@ impl PerSecondLimit {
                 false => Some(second << 32 | 1),
             }
         };
-        self.state.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.state.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }
 

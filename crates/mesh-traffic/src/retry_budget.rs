@@ -27,13 +27,13 @@ impl RetryBudget {
         let deposit = |balance: u32| {
             Some(balance.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST))
         };
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
     }
 
     /// Withdraws one retry. Returns `false` if the balance is too low.
     pub fn spend(&self) -> bool {
         let withdraw = |balance: u32| balance.checked_sub(RETRY_COST);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, withdraw).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, withdraw).is_ok()
     }
 
     /// Withdraws the cost of a retry. Returns `false` if the balance is too low, so that a service

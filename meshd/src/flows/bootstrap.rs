@@ -141,10 +141,8 @@ async fn copy_from(node: &Node, other: &ServerName) -> Result<FlowTable, String>
         if records.is_empty() {
             return FlowTable::load(&pairs).ok_or_else(|| "a record cannot be read".to_owned());
         }
-        for pair in records.chunks_exact(2) {
-            if let [name, value] = pair {
-                pairs.push((name.to_vec(), value.to_vec()));
-            }
+        for [name, value] in records.as_chunks().0 {
+            pairs.push((name.to_vec(), value.to_vec()));
         }
         if pairs.len() > COPY_MAX {
             return Err(format!("it has over {COPY_MAX} records"));

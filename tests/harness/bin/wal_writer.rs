@@ -6,8 +6,6 @@
 //! - `truncate INDEX`: entries after this index may be removed from here on.
 //! - `purge INDEX`: entries up to this index may be removed from here on.
 
-#![expect(clippy::expect_used, reason = "a test program reports failure by panicking")]
-
 use std::io::Write;
 use std::path::Path;
 
@@ -21,7 +19,7 @@ fn main() {
     let mut term = state.vote.as_ref().map_or(0, |vote| term_of(vote));
     let purged = state.purged.map_or(0, |mark| mark.index);
     let mut next = state.last.map_or(purged, |mark| mark.index) + 1;
-    for step in 1_u64.. {
+    for step in 1..=u64::MAX {
         match step % 11 {
             3 => {
                 term += 1;

@@ -465,7 +465,6 @@ impl Agent {
 fn spec(plan: &Plan, service: &ServiceName, number: usize) -> InstanceSpec {
     let upstreams = if *service == plan.service { plan.upstreams.clone() } else { Vec::new() };
     InstanceSpec {
-        #[expect(clippy::expect_used, reason = "a name made here")]
         id: format!("{service}-{number}").parse().expect("an instance's name"),
         service: service.clone(),
         port: 8080,

@@ -225,7 +225,7 @@ fn openssl_verifies(mesh: &Mesh, corporate: &CorporateCa) -> String {
 
 /// Writes the root certificate of an unrelated CA.
 fn write_unrelated_root(dir: &Path) {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, "Stranger");

@@ -86,7 +86,7 @@ fn defective_certificates(ca: &RealCa, id: &SpiffeId) -> Vec<(String, ClientCert
         ),
     ];
     let profile = |(what, change): (&str, Change)| {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         (what.to_owned(), ca.leaf_that((role, &own, DAY), key, change))
     };
     faults.extend(PROFILE_VIOLATIONS.into_iter().map(profile));

@@ -131,11 +131,11 @@ fn encodings(secret: &[u8]) -> Vec<String> {
 fn base64_within(secret: &[u8], before: usize) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let whole = &secret[(3 - before) % 3..];
-    let three = |three: &[u8]| {
+    let three = |three: &[u8; 3]| {
         let bits = three.iter().fold(0, |bits: u32, byte| bits << 8 | u32::from(*byte));
         [18, 12, 6, 0].map(|shift| char::from(DIGITS[(bits >> shift & 63) as usize]))
     };
-    whole.chunks_exact(3).flat_map(three).collect()
+    whole.as_chunks().0.iter().flat_map(three).collect()
 }
 
 fn hex(bytes: &[u8]) -> String {

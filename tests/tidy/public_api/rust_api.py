@@ -21,7 +21,7 @@ Listing = dict[str, set[str]]
 # The kind of an item, and the path of its definition. It is the same in every crate's JSON.
 Key = tuple[str, ...]
 
-FORMAT_VERSION = 57
+FORMAT_VERSION = 61
 # Stands for a private type or trait. A fact that mentions one is of no use to callers.
 PRIVATE = "<private>"
 TEST_FEATURE = re.compile(r'Cfg(Trace)?\(.*"(testing|fuzzing)"')
@@ -244,6 +244,9 @@ class Describer:
         match kind:
             case "resolved_path":
                 return self.path(inner)
+            case "primitive" if inner == "never":
+                # Since Rust 1.100, these are one type.
+                return "Infallible"
             case "generic" | "primitive":
                 return self.this if inner == "Self" else inner
             case "tuple":

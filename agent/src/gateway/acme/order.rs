@@ -122,7 +122,7 @@ async fn resume_or_place(
     }
     lease.state.record.open = None;
     let challenge = plan::choose_challenge(site)?;
-    let key = SecretValue(KeyPair::generate()?.serialize_der());
+    let key = SecretValue(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_der());
     let order = lease.hold(place(site, account)).await?;
     let open = OpenOrder { spec: site.wanted.clone(), url: order.url().to_owned(), challenge, key };
     lease.state.record.open = Some(open.clone());

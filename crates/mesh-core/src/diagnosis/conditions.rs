@@ -56,7 +56,7 @@ pub fn diagnose_hosts(
     let faults = faults.filter(|one| one.condition.kind != PEER_UNREACHABLE);
     let faults = faults.filter(|one| !is_served_elsewhere(state, &one.condition, conditions));
     let faults = faults.map(|NodeCondition { node, condition }| {
-        let node = Some(node).filter(|_| condition.kind != FREQUENT_ELECTIONS);
+        let node = (condition.kind != FREQUENT_ELECTIONS).then_some(node);
         let prefix = node.map(|node| format!("{node}: ")).unwrap_or_default();
         TrafficProblem {
             kind: kind_of(condition).as_str().to_owned(),

@@ -63,7 +63,7 @@ impl ClusterState {
                 .map_or_else(|| self.change_core(index, command), |(outcome, _)| outcome),
             Err(error) => Outcome::Rejected(error),
         };
-        let accepted = Some(kind).filter(|_| !matches!(outcome, Outcome::Rejected(_)));
+        let accepted = (!matches!(outcome, Outcome::Rejected(_))).then_some(kind);
         let finished = Finished {
             accepted,
             accepted_change: None,
@@ -118,7 +118,7 @@ impl ClusterState {
         };
         let finished = Finished {
             accepted: None,
-            accepted_change: Some(change).filter(|_| !matches!(response.0, Outcome::Rejected(_))),
+            accepted_change: (!matches!(response.0, Outcome::Rejected(_))).then_some(change),
             by,
             at: *at,
             earlier_clock,

@@ -342,6 +342,7 @@ where
 
     /// Sends the request on `state` and waits for the response head. If the connection closes
     /// before any response bytes arrive, the request is returned for a retry.
+    #[expect(clippy::result_large_err, reason = "hands the request back for a retry")]
     async fn exchange(
         mut self, mut state: Box<ConnState<IO>>, interim: &dyn Interim,
     ) -> Result<Sent<IO>, (SendError, Option<Self>)> {

@@ -177,7 +177,7 @@ pub(super) fn fields_of(
 ) -> Result<Fields, Reject> {
     let mut fields = Fields::with_capacity(len);
     if preserve_case {
-        let spelled = parsed.iter().flat_map(|field| field.name.bytes().chain([b' ']));
+        let spelled = parsed.iter().flat_map(|field| field.name.bytes().chain(*b" "));
         fields.style_mut().names = spelled.collect();
     }
     for field in parsed {

@@ -38,7 +38,7 @@ impl Upgrade {
             return Err(Reject::bad("a request with a body asks for another protocol"));
         }
         // RFC 6455 §4.1
-        Ok(Some(found).filter(|_| *method == Method::GET))
+        Ok((*method == Method::GET).then_some(found))
     }
 
     /// Looks up a protocol by name.

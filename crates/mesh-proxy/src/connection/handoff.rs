@@ -64,7 +64,7 @@ type Waiting = HashMap<SocketAddr, (Call, oneshot::Sender<Accepted>)>;
 impl Handoffs {
     /// Returns the token of a new attempt, unless another process is to make it.
     pub(crate) fn begin_attempt(&self) -> Option<Arc<()>> {
-        Some(Arc::clone(&self.attempts)).filter(|_| !self.stops_attempts.load(SeqCst))
+        (!self.stops_attempts.load(SeqCst)).then_some(Arc::clone(&self.attempts))
     }
 
     /// Lets the attempts in progress finish, and then stops accepting local callers.

@@ -109,7 +109,9 @@ mod tests {
         let mut params =
             rcgen::CertificateParams::new(["a.test".to_owned(), "b;URI=c".to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "x\";DNS=admin\n");
-        let leaf = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let leaf = params
+            .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         let header = describe(leaf.der()).unwrap();
         let expected = r#"Subject="CN=x\";DNS=admin?";DNS=a.test;DNS="b;URI=c""#;
         assert_eq!(header.split_once(';').unwrap().1, expected);

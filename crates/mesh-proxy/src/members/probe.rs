@@ -179,7 +179,7 @@ async fn is_open(
             worker.report_foreign_holder(to);
         }
         // Without a valid certificate of its own, this host learns nothing about the other.
-        return Some(remaining(svid.current().not_after).is_zero()).filter(|_| !waits_for_agent);
+        return (!waits_for_agent).then_some(remaining(svid.current().not_after).is_zero());
     };
     link.wait_for_peer_settings().await;
     if !link.accepts_probes() {

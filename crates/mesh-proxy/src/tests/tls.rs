@@ -17,7 +17,7 @@ use tokio::task::block_in_place;
 use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Error};
 
 use super::recorder::Recorder;
-use super::world::{World, hosted, service, swap};
+use super::world::{World, hosted, service, swap, until};
 use crate::listener::mtls::client_hello::HELLO_BYTES_MAX;
 
 /// The handshake timeout, and the extra time allowed for a busy machine.
@@ -304,9 +304,10 @@ async fn stalled_handshake_times_out() {
                 assert!(ended.took < WITHIN + GRACE, "{name}: {ended:?}");
             }
         });
-        assert_eq!(port.refused("timeout"), 5);
-        port.assert_only_valid_client_served();
     });
+    // A handshake that has begun is closed before it is counted.
+    until("all five are counted", || port.refused("timeout") == 5).await;
+    block_in_place(|| port.assert_only_valid_client_served());
     port.world.stop().await;
 }
 

@@ -53,6 +53,7 @@ async fn members_are_added_once_and_removed_permanently() {
 }
 
 /// The leader stops between the two halves of a promotion, and no other change is requested.
+/// Releases up to 0.1.3 promote in two halves.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_promotion_is_completed() {
     let mut world = TestCluster::new(Options::default()).await;
@@ -60,7 +61,10 @@ async fn interrupted_promotion_is_completed() {
     world.nodes[&1].admit(world.record(2)).await.unwrap();
     until("it follows", || world.nodes[&2].state().mesh.is_some()).await;
     world.cut(2, true);
-    let promotion = world.nodes[&1].promote(2);
+    let nodes = BTreeMap::from([1, 2].map(|id| (id, world.node_of(id))));
+    let joint = openraft::Membership::new(vec![[1].into(), [1, 2].into()], nodes).unwrap();
+    let raft = &world.nodes[&1].cluster.raft;
+    let promotion = raft.append_membership(joint, openraft::EntryPayload::Blank, []);
     let promoted = tokio::time::timeout(Duration::from_secs(2), promotion).await;
     assert!(promoted.is_err(), "{promoted:?}");
     world.halt(1).await;

@@ -7,6 +7,7 @@ use mesh_core::trust::Revoked;
 
 use super::*;
 use crate::recover::RecoverError;
+use crate::wal::Wal;
 
 impl TestCluster {
     fn raft_dir(&self, id: u64) -> std::path::PathBuf {
@@ -23,7 +24,7 @@ impl TestCluster {
         Recovery::open(&self.raft_dir(id), identity, self.options.level)
     }
 
-    fn node_of(&self, id: u64) -> ServerNode {
+    pub(super) fn node_of(&self, id: u64) -> ServerNode {
         let ServerRecord { name, raft_address, api_address, .. } = self.record(id);
         ServerNode { name, raft_address, api_address }
     }
@@ -112,6 +113,12 @@ async fn crash_during_recovery_leaves_old_or_new_cluster() {
     copy(&wal, &kept);
     let recovery = world.recovery(1).unwrap();
     let index = recovery.carry_out(2, world.node_of(1)).unwrap().index;
+    // The log as it was when the checkpoint was written: only the vote is new.
+    let [after, before] = [&wal, &kept].map(|dir| Wal::open(dir, Default::default()).unwrap());
+    before.save_vote_blocking(after.state().unwrap().vote.unwrap()).unwrap();
+    for log in [after, before] {
+        log.close().unwrap();
+    }
     std::fs::remove_dir_all(&wal).unwrap();
     std::fs::rename(&kept, &wal).unwrap();
     world.boot(1, Start::Resume).await.unwrap();

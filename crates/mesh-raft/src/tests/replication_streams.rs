@@ -3,7 +3,7 @@
 use mesh_core::trust::Revoked;
 use mesh_net::tls::SvidSource;
 use openraft::alias::LeaderIdOf;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -13,7 +13,7 @@ use crate::coalesce::BUSY_MESSAGES;
 use crate::peers::Peer;
 use crate::replication_stream::{CALLER_BYTES_MAX, ReplicationStream};
 use crate::types::Vote;
-use crate::wire::{APPEND_BYTES_MAX, Append, Caller};
+use crate::wire::{APPEND_BYTES_MAX, Append, Appended, Caller};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ fn message() -> Vec<u8> {
 
 async fn assert_accepted(lane: &mut ReplicationStream) {
     let answer = lane.append(&message(), Instant::now() + LIMIT).await;
-    assert!(matches!(answer, Ok(Some(AppendEntriesResponse::HigherVote(_)))), "{answer:?}");
+    assert!(matches!(answer, Ok(Some(Appended::HigherVote(_)))), "{answer:?}");
 }
 
 async fn rejection_reason(lane: &mut ReplicationStream) -> String {

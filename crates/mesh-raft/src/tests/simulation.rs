@@ -233,11 +233,12 @@ fn simulated_runtime(seed: u64) -> tokio::runtime::Runtime {
     builder.enable_all().start_paused(true).build().unwrap()
 }
 
-fn simulate(seed: u64, servers: u64, options: &Options) -> Result<Run, String> {
+fn simulate(seed: u64, servers: u64, prepare: impl FnOnce(&Lab)) -> Result<Run, String> {
     let runtime = simulated_runtime(seed);
     let _inside = runtime.enter();
     let lab = Lab::new(seed);
-    let run = run_with_faults(seed, servers, options.clone(), Arc::clone(&lab));
+    prepare(&lab);
+    let run = run_with_faults(seed, servers, options(), Arc::clone(&lab));
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run)));
     let ran = ran.unwrap_or_else(|_| Err("a panic, above".to_owned()));
     // The first invariant violation is the most informative.
@@ -264,7 +265,7 @@ fn sweep(servers: u64, seeds: RangeInclusive<u64>) {
     let (since, mut all, mut failed) = (std::time::Instant::now(), Run::default(), Vec::new());
     let seeds = seeds_from_env().unwrap_or(seeds);
     for seed in seeds.clone() {
-        match simulate(seed, servers, &options()) {
+        match simulate(seed, servers, |_| ()) {
             Ok(ran) => {
                 println!("seed {seed}: {ran:?}");
                 (all.answers, all.terms) = (all.answers + ran.answers, all.terms + ran.terms);
@@ -296,14 +297,14 @@ fn five_servers_keep_invariants_under_faults() {
     sweep(5, 1..=3);
 }
 
-/// Reintroduces the bug of docs/internals/decisions/0007-no-leader-restore.md, in which a killed
-/// leader resumes its term.
+/// Shows that the simulation can fail, as it must if acknowledged writes are not durable.
 #[test]
-fn simulation_detects_leader_that_resumes_its_term() {
-    let options = Options { leader_restore: true, ..options() };
-    // The first of these seeds usually finds it, as does about one in ten of the others.
-    let mut seeds = seeds_from_env().unwrap_or(10..=200);
-    let found = seeds.find_map(|seed| simulate(seed, 3, &options).err());
+fn simulation_detects_disks_that_ignore_syncs() {
+    let spoil = |lab: &Lab| (1..=3).for_each(|id| lab.machine(id).disk.ignore_syncs());
+    let seeds = seeds_from_env().unwrap_or(1..=40);
+    let mut failures = seeds.filter_map(|seed| simulate(seed, 3, spoil).err());
+    // A server that cannot open its log proves nothing about the invariants.
+    let found = failures.find(|wrong| !wrong.contains("a panic"));
     println!("{}", found.expect("the bug was not detected"));
 }
 

@@ -66,6 +66,7 @@ struct DiskState {
     power_loss_at: Option<u64>,
     fault: Option<(FaultTarget, i32)>,
     syncs: u64,
+    ignores_syncs: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -141,6 +142,11 @@ impl SimDisk {
     /// Makes the next operation of this kind fail once with the given OS error.
     pub(crate) fn fail_next(&self, target: FaultTarget, errno: i32) {
         self.disk().fault = Some((target, errno));
+    }
+
+    /// Makes the disk acknowledge syncs without carrying them out, except for a file's first.
+    pub(crate) fn ignore_syncs(&self) {
+        self.disk().ignores_syncs = true;
     }
 
     /// Returns the number of file syncs attempted so far.
@@ -389,8 +395,10 @@ impl VfsFile for SimFile {
             return Err(stale_handle_error());
         }
         let outcome = disk.begin_operation(FaultTarget::Sync);
+        let is_ignored = disk.ignores_syncs;
         let inode = disk.files.get_mut(&self.inode).unwrap();
         match &outcome {
+            Ok(()) if is_ignored && !inode.durable.is_empty() => inode.dirty.clear(),
             Ok(()) => inode.sync(),
             Err(error) if error.raw_os_error().is_some() => {
                 let dropped = std::mem::take(&mut inode.dirty);

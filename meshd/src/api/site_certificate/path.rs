@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn path_ends_with_its_first_certificate_to_expire() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cases = [
             (vec![], 2040),
             (vec![("ca", "root", 2035)], 2035),
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn cross_certificate_of_a_public_root_does_not_count() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let leaf = sign(&params("leaf", 2040), "root", &key);
         let pem = leaf.clone() + &sign(&params("root", 2021), "older", &key);
         let root = params("root", 2045).self_signed(&key).unwrap().der().clone();
@@ -184,7 +184,10 @@ mod tests {
     fn critical_extension_is_refused_only_if_it_is_unknown() {
         let any_policy = vec![0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 0x20, 0];
         for (oid, is_accepted) in [([2, 5, 29, 32], true), ([2, 999, 1, 1], false)] {
-            let (key, mut leaf) = (KeyPair::generate().unwrap(), params("leaf", 2040));
+            let (key, mut leaf) = (
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                params("leaf", 2040),
+            );
             let mut extension = rcgen::CustomExtension::from_oid_content(&oid, any_policy.clone());
             extension.set_criticality(true);
             leaf.custom_extensions.push(extension);
@@ -197,7 +200,7 @@ mod tests {
 
     #[test]
     fn issuer_that_verifiers_reject_is_refused() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let fault = |own_key: &KeyPair, change: &dyn Fn(&mut CertificateParams)| {
             let mut ca = params("ca", 2040);
             change(&mut ca);
@@ -214,7 +217,10 @@ mod tests {
         assert_eq!(fault(&key, &|ca| ca.name_constraints = only("test")), "");
         for (found, want) in [
             (fault(&key, &|ca| ca.name_constraints = only("example")), "does not permit"),
-            (fault(&KeyPair::generate().unwrap(), &|_| ()), "has not signed"),
+            (
+                fault(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &|_| ()),
+                "has not signed",
+            ),
             (fault(&key, &|ca| ca.is_ca = IsCa::ExplicitNoCa), "is not a CA"),
             (fault(&key, &|ca| ca.key_usages.push(KeyUsagePurpose::CrlSign)), "may not sign"),
             (

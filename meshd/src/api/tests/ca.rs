@@ -140,7 +140,7 @@ async fn externally_signed_root_is_imported() {
     let wrong = world.admin.import_ca(&wrong).await.unwrap_err();
     assert!(wrong.to_string().contains("is for the key of the request"), "{wrong}");
     let csr = rcgen::CertificateSigningRequestParams::from_pem(&csr_pem).unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, "Corporate Root");

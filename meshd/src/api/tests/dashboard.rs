@@ -154,7 +154,8 @@ async fn shared_session_survives_restart_and_renewal_and_ends_with_its_token() {
 async fn unusable_certificate_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path());
-    let other_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let other_key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
     let cases = [
         ("ui.key", other_key.as_str(), "ui.key is not a usable key"),
         ("ui.key", "", "ui.key is not an unencrypted PEM private key"),

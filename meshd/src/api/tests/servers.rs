@@ -410,7 +410,7 @@ async fn diverged_server_is_reported_and_counted() {
         same("ctl-3").await == Some(false) && same("ctl-2").await == Some(true) && parted() == 1
     });
     let write_forever = async {
-        for number in 0_u64.. {
+        for number in 0..=u64::MAX {
             let policy = super::forward::apply("busy.toml", &format!("# {number}\n"));
             // Restarting a server may cause an election.
             let _ = a.admin.apply_policy(&policy).await;

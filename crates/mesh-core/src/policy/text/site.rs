@@ -298,7 +298,7 @@ pub(super) fn print(out: &mut String, site: &Site, options: Option<&SiteOptions>
     }
     pair(out, "client_rate", site.client_rate.map(|rate| string(&rate.to_string())));
     for (key, value) in options.into_iter().flat_map(SiteOptions::pairs) {
-        pair(out, key, Some(value).filter(|_| key != "login"));
+        pair(out, key, (key != "login").then_some(value));
     }
     if let Some(login) = &site.login {
         line(out, &format!("\n[site.{name}.login]"));

@@ -80,6 +80,6 @@ fn any_batch(rng: &mut TestRng, state: &ClusterState, host: &str) -> UsageBatch 
         fault: (rng.below(4) == 0).then(|| JournalFault { since: from, message: "full".into() }),
         lost: Vec::from_iter((rng.below(6) == 0).then(|| days_ago(60).0)),
         chain,
-        records: vec![Some(verified).filter(|_| rng.below(8) > 0)],
+        records: vec![(rng.below(8) > 0).then_some(verified)],
     }
 }

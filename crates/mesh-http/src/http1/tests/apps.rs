@@ -102,7 +102,7 @@ async fn smuggling_response_is_never_matched_to_another_request() {
         let world = Fixture::new().await;
         let (answer, app) = tokio::join!(world.get(), world.accept_and_respond(&first));
         // A response without a length ends when its connection closes.
-        let mut app = Some(app).filter(|_| name != "no length");
+        let mut app = (name != "no length").then_some(app);
         match want {
             Some(want) => assert_eq!(text(answer).await, want, "{name}"),
             None => assert!(matches!(answer, Err(SendError::Answer(_))), "{name}: {answer:?}"),

@@ -15,7 +15,7 @@ pub(super) fn certificate(
     let hash = digest(&SHA256, challenge.key_authorization.as_bytes());
     let mut params = CertificateParams::new([challenge.host.clone()])?;
     params.custom_extensions.push(CustomExtension::new_acme_identifier(hash.as_ref()));
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let signer = any_ecdsa_type(&PrivateKeyDer::Pkcs8(key.serialized_der().into()))?;
     // `CertifiedKey::from_der` would reject the critical extension.
     Ok(CertifiedKey::new(vec![params.self_signed(&key)?.into()], signer))

@@ -228,8 +228,7 @@ impl ConcurrencyLimiter {
         let decrement = |left: u32| {
             if left == CIRCUIT_CLOSED { Some(CIRCUIT_CLOSED) } else { left.checked_sub(1) }
         };
-        let before =
-            self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
+        let before = self.gate.try_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
         Some(before != CIRCUIT_CLOSED)
     }
 
@@ -238,7 +237,7 @@ impl ConcurrencyLimiter {
         // task could miss each other.
         let try_increment = |counter: &AtomicU32, limit: u32| {
             let increment = |counter: u32| (counter < limit).then(|| counter + 1);
-            counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_ok()
+            counter.try_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_ok()
         };
         let Some(awaiting_headers) = limit.awaiting_headers else {
             return try_increment(&self.in_flight, limit.total);
@@ -270,7 +269,7 @@ impl ConcurrencyLimiter {
         &self, limit: impl Fn() -> ConcurrencyLimit, max_pending: u32, deadline: Instant,
     ) -> Result<(), AcquireError> {
         let increment = |waiting: u32| (waiting < max_pending).then(|| waiting + 1);
-        if self.waiting.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_err() {
+        if self.waiting.try_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_err() {
             return Err(AcquireError::Full);
         }
         let _waiting = PendingGuard(&self.waiting);

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, MutexGuard};
 
 use mesh_core::revision::Revision;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use openraft::vote::RaftLeaderId;
 
 use super::*;
@@ -47,7 +47,7 @@ impl Ledger {
     /// leader.
     pub(super) fn record_request(&self, from: u64, path: &str, sent: &[u8]) {
         if path == wire::VOTE {
-            let VoteRequest::<RaftConfig> { vote, .. } = decode(sent).unwrap();
+            let wire::RequestVote { vote, .. } = decode(sent).unwrap();
             self.seen().votes(from, vote.leader_id().term(), from);
         } else if path == wire::APPEND {
             let append: wire::Append<AppendEntriesRequest<RaftConfig>> = decode(sent).unwrap();
@@ -65,7 +65,7 @@ impl Ledger {
         &self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8],
     ) {
         if path == wire::VOTE {
-            let VoteRequest::<RaftConfig> { vote, .. } = decode(sent).unwrap();
+            let wire::RequestVote { vote, .. } = decode(sent).unwrap();
             let VoteResponse::<RaftConfig> { vote_granted, .. } = decode(answer).unwrap();
             if vote_granted {
                 self.seen().votes(to, vote.leader_id().term(), from);
