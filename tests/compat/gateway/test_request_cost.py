@@ -28,9 +28,10 @@ from harness.servers import start_nginx
 BUILD_CHECK = Path(__file__).parents[2] / "bench/builds.py"
 KINDS = {
     "allocations": r"(malloc|calloc|realloc|posix_memalign)",
-    "clock reads": r".*(Instant|SystemTime)>?::(now|elapsed)|tokio::time::.*::(sleep|timeout)",
-    "configuration loads": r"arc_swap::ArcSwapAny<.*>::load",
-    "task polls": r"tokio::runtime::task::raw::poll",
+    "clock reads": r"<[\w:]*(Instant|SystemTime)>::(now|elapsed)"
+    r"|tokio::time::\w+::(sleep|timeout(::<.*>)?)",
+    "configuration loads": r"<arc_swap::ArcSwapAny<.*>>::load",
+    "task polls": r"tokio::runtime::task::raw::poll::<.*>",
 }
 # In the order of KINDS. Lower a number when a change has lowered the count.
 LIMITS = {
