@@ -1,5 +1,6 @@
 """Generated bad canaries and awkward good ones, on real agents."""
 
+import os
 import random
 import re
 import time
@@ -15,7 +16,7 @@ from harness.cluster import Cluster
 from harness.faulty import FaultyApp
 from harness.forms import by_form
 from harness.load import Load
-from harness.processes import LOOPBACK
+from harness.processes import LOOPBACK, free_port
 from harness.upstreams import Caller
 
 NUMBERS = count()
@@ -162,6 +163,19 @@ def test_hotfix_is_judged_and_promoted_while_stable_is_down(cluster):
     assert release.status()["canary"]["percent"] == 100
     with Load(release.port, 40):
         assert release.watch().returncode == 0
+
+
+@pytest.mark.slow
+def test_calls_to_a_name_that_is_no_service_hold_the_rollout(cluster):
+    release, port = Release(cluster), free_port()
+    caller = f'[instance.caller]\nservice = "{release.name}"\nuser = "{os.getuid()}"\n'
+    cluster.add_host(f"{release.name}-caller", caller, f'http = "{LOOPBACK}:{port}"')
+    release.start('every = "20s"\nwarmup = "1s"\ngates = ["errors < 10%"]', {})
+    release.wait("it starts", lambda: release.status()["step"] == 1)
+    held = "holding, because the service calls names that are no service"
+    with Load(release.port, 40), Load(port, 10, headers={"host": "misspelled"}):
+        release.wait("it is held", lambda: held in release.status()["message"])
+    assert release.status()["step"] == 1
 
 
 def test_pooled_connections_are_explained_and_one_is_proof_enough(cluster):
