@@ -103,14 +103,7 @@ async fn open(
     let (Some(destination), service) = (original_destination(&stream), container.service()) else {
         return done();
     };
-    if !worker.is_hosting(&*container) {
-        let registered = async {
-            while !worker.is_hosting(&*container) {
-                sleep(CERTIFICATE_POLL).await;
-            }
-        };
-        let _late = timeout(worker.shared.limits.first_use, registered).await;
-    }
+    worker.wait_for_certificate(|| worker.is_hosting(&*container)).await;
     let caller = Caller::Service(service.clone());
     let choice = match container.resolve(destination) {
         Some(LocalAddress::Upstream(service)) => Some(NeighborChoice::Mesh(service.into())),
@@ -151,6 +144,18 @@ async fn open(
 }
 
 impl Worker {
+    /// Gives a container that has just started a moment until it `has_certificate`.
+    pub(super) async fn wait_for_certificate(&self, has_certificate: impl Fn() -> bool) {
+        if !has_certificate() {
+            let issued = async {
+                while !has_certificate() {
+                    sleep(CERTIFICATE_POLL).await;
+                }
+            };
+            let _late = Box::pin(timeout(self.shared.limits.first_use, issued)).await;
+        }
+    }
+
     /// Returns whether `container` is an instance, and its service has a certificate here.
     fn is_hosting(&self, container: &dyn ContainerCaller) -> bool {
         let (service, listeners) = (container.service(), self.shared.config.app_listeners());

@@ -315,6 +315,11 @@ impl TransparentShared {
                 true => limit.count_as(LocalCallers::Node, &caller, &registration),
                 false => limit.count(&caller, &registration),
             }
+            // A container on the host's network may call as soon as it starts.
+            if let Some(service) = service.as_ref().filter(|_| network.is_none()) {
+                let identities = &worker.shared.identities;
+                worker.wait_for_certificate(|| identities.service(service).is_some()).await;
+            }
             let source = worker.count_if_rejected(worker.identity_towards(caller, &target));
             return serve_target(worker, stream, source, target, registration).await;
         }
