@@ -463,10 +463,18 @@ fn without_port<'a>(name: &str, value: &'a [u8]) -> Option<&'a [u8]> {
 /// Returns whether a route's header condition matches. Any one value is enough, and `Host` matches
 /// with or without its port, because routing is not a security boundary.
 pub(crate) fn any_header_value_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
+    header_verdicts(matcher, request).any(|is_match| is_match)
+}
+
+/// Returns whether each value of the header meets a route's condition.
+pub(crate) fn header_verdicts(
+    matcher: &HeaderMatch, request: &HttpRequest<'_>,
+) -> impl Iterator<Item = bool> {
     let is_match = |value: &[u8]| matcher.value.decides(value).unwrap_or(false);
-    let is_match =
-        |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
-    request.headers.iter().any(|(name, value)| *name == matcher.name && is_match(value))
+    let values = request.headers.iter().filter(|(name, _)| *name == matcher.name);
+    values.map(move |(_, value)| {
+        is_match(value) || without_port(&matcher.name, value).is_some_and(is_match)
+    })
 }
 
 #[cfg(test)]

@@ -3,13 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{PathCover, any_header_value_matches, is_caller};
+use crate::access::{PathCover, any_header_value_matches, header_verdicts, is_caller};
 #[doc(hidden)]
 pub use crate::compat::route_aliases::*;
 use crate::identity::SpiffeId;
 use crate::policy::{
-    DirectResponse, Fault, HttpRequest, OptionsByRoute, Origin, Resilience, RouteActions,
-    RouteMatch, preflight,
+    DirectResponse, Fault, HeaderMatch, HttpRequest, OptionsByRoute, Origin, Resilience,
+    RouteActions, RouteMatch, preflight,
 };
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
@@ -67,7 +67,17 @@ pub fn find_in_site<'a>(
             let path = request.http.path;
             let has_rest =
                 |matcher: &RouteMatch| matches_besides_path(routes, route, matcher, request);
-            let is_skipped = |skipped: &RouteMatch| skipped.path.matches(path) && has_rest(skipped);
+            // Applications read the first value of a repeated header, or the last. A request gets
+            // past a route that would keep it from them only if every value lets it.
+            let has_every_value = |header: &HeaderMatch| {
+                header_verdicts(header, &request.http).all(|is_match| is_match)
+            };
+            let is_skipped = |skipped: &RouteMatch| {
+                skipped.path.matches(path)
+                    && has_rest(skipped)
+                    && (route.steering.answer.is_none()
+                        || skipped.headers.iter().all(has_every_value))
+            };
             let refuses =
                 || responds_with_error(route) || rejects_client(keys, route, &request.http);
             (route.matches.path.matches(path)

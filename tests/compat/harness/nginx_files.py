@@ -104,6 +104,8 @@ def request(rng):
     target = (path if is_plain else respell(rng, path)) + rng.choice(["", "", "?q=1", "?q=%2F&r"])
     offered = {"Authorization": PASSWORD, "X-Key": "open", "X-Tier": "own"}
     headers = {name: value for name, value in offered.items() if rng.random() < 0.6}
+    # Header names ignore case, so this repeats the header.
+    headers = rng.choice([{}] * 5 + [{"x-key": "shut"}]) | headers
     headers["User-Agent"] = rng.choice(["good"] * 4 + ["a Bad bot"])
     body = rng.choice([None, None, None, b"abc", b"abcdefg", [b"a", b"bc"], [b"abc", b"defg"]])
     client = f"127.0.0.{rng.choice([1, 2, 2, 3])}"
