@@ -7,6 +7,7 @@ mod access;
 mod config;
 mod forwarding;
 mod hosts;
+mod limits;
 mod locations;
 mod notes;
 mod passwords;

@@ -226,6 +226,30 @@ def test_only_redirects_to_the_upstreams_own_host_are_corrected(cluster, process
         assert seen.location == expected, sent
 
 
+def test_rate_limit_counts_each_client_in_its_own_locations(cluster, processes, ports):
+    port = free_port()
+    text = f"""
+        limit_req_zone $binary_remote_addr zone=login:1m rate=1r/m;
+        server {{
+            listen 127.0.0.1:{port}; server_name limited.test;
+            location /login/ {{ limit_req zone=login burst=2 nodelay; proxy_pass http://one/; }}
+            location /login/help/ {{ proxy_pass http://one; }}
+            location / {{ proxy_pass http://one; }}
+        }}"""
+    processes.write("nginx-limit/servers/limited.conf", text)
+    config = processes.write("nginx-limit/nginx.conf", NGINX.format(ports["one"], ports["two"]))
+    command = ("nginx", "-e", "stderr", "-p", config.parent, "-c", config)
+    processes.start("nginx-limit", *command, port=port)
+    assert not import_file(cluster, "generated", config)["notes"]["refused"]
+    wait_for_status(cluster, "gw", "http://limited.test/", 200)
+    calls = [("/login/", "127.0.0.2")] * 5 + [("/login/", "127.0.0.3")]
+    calls += [("/login/help/", "127.0.0.2"), ("/", "127.0.0.2")]
+    requests = [nginx_files.Request("GET", *call, {}, None, True) for call in calls]
+    for address in ((LOOPBACK, port), (cluster.addresses["gw"], cluster.http)):
+        served = [send(address, "limited.test", request).status == 200 for request in requests]
+        assert served == [True] * 3 + [False] * 2 + [True] * 3, address
+
+
 @pytest.fixture(scope="module")
 def django(cluster, processes, ports):
     text = DJANGO_NGINX.format(*cluster.authority.issue("shop.test"), ports["shop-test"])

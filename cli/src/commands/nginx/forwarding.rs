@@ -6,6 +6,7 @@ use mesh_core::policy::{Field, FieldName};
 use serde_json::{Value, json};
 
 use super::config::Directive;
+use super::limits::Limits;
 use super::notes::{Gap, Notes};
 use super::patterns::{Paths, starting_with};
 use super::route::Route;
@@ -48,6 +49,7 @@ pub(super) struct Forwarder<'a> {
     pub(super) has_tls: bool,
     /// By the address in `proxy_pass`, the service that is there. All sites share them.
     pub(super) services: &'a mut BTreeMap<String, String>,
+    pub(super) limits: &'a mut Limits,
     pub(super) client_headers: BTreeMap<String, &'static str>,
     /// The keys that the site has, which its routes need not repeat.
     pub(super) site_keys: Value,
@@ -87,7 +89,9 @@ impl Forwarder<'_> {
             Some(rest) => rest.split_once(':').unwrap_or((rest, "")),
             None => url.split_at(url.find('/').unwrap_or(url.len())),
         };
-        route.keys["to"] = self.service_at(address).into();
+        let service = self.service_at(address);
+        self.limits.add(&mut route, &service, scope, self.notes)?;
+        route.keys["to"] = service.into();
         if !uri.is_empty() && route.keys["rewrite"].is_null() {
             replace_prefix(&mut route, paths, uri);
         }

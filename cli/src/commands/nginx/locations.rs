@@ -21,7 +21,7 @@ pub(super) struct Location<'a> {
     /// Whether it is tried before the server's regular expressions.
     pub(super) is_early: bool,
     /// The prefix of the location around it.
-    parent: Option<String>,
+    pub(super) parent: Option<String>,
     pub(super) scope: Scope<'a>,
     pub(super) access: Access<'a>,
     pub(super) gaps: Vec<Gap>,
@@ -76,8 +76,15 @@ impl<'a> Location<'a> {
             |other: &&Directive| other.arg(0) == fallback && fallback.starts_with('@');
         let fallback = named(&server.block, &["location"]).into_iter().find(is_fallback);
         // The requests of both locations pass the checks of both.
-        let checks =
-            ["allow", "deny", "auth_basic", "satisfy", "limit_except", "client_max_body_size"];
+        let checks = [
+            "allow",
+            "deny",
+            "auth_basic",
+            "satisfy",
+            "limit_except",
+            "limit_req",
+            "client_max_body_size",
+        ];
         let has_checks =
             |block| !named(block, &[&checks[..], &rewrites::NAMES].concat()).is_empty();
         match fallback.filter(|other| !named(&other.block, &["proxy_pass"]).is_empty()) {

@@ -61,18 +61,48 @@ pub(super) fn translate(all: &mut [Location<'_>], secret: &str, notes: &mut Note
             routes.push(Route::new(one.source, starting_with(prefix, "[^/].*")).responding(403));
         }
     }
-    let mut public_paths = Vec::new();
-    for one in all.iter().filter(|one| one.access.password.is_none() && !one.is_closed()) {
-        let is_below =
-            |path: &String| one.paths.literal().is_none_or(|own| own.starts_with(stem(path)));
-        if !is_whole && !paths.iter().any(is_below) {
+    let covered = if is_whole { &["/".to_owned()][..] } else { &paths };
+    let public_paths = exempt(all, covered, &mut routes, notes);
+    let settings = json!({
+        "secret": secret, "realm": realm, "paths": paths, "public_paths": public_paths,
+        "public_clients": public_clients, "pass_password": true,
+    });
+    Passwords { settings, file: Some(file), routes }
+}
+
+/// Returns the `public_paths` for the locations without a password that the prefixes `covered`
+/// reach, and adds the `routes` that they need.
+fn exempt(
+    all: &mut [Location<'_>], covered: &[String], routes: &mut Vec<Route>, notes: &mut Notes,
+) -> Vec<String> {
+    let is_open = |one: &Location<'_>| one.access.password.is_none() && !one.is_closed();
+    let is_in_public = |one: &Location<'_>| {
+        let mut public = all.iter().filter(|other| is_open(other) && can_be_exempt(other, all));
+        one.parent.is_some() && public.any(|other| other.prefix() == one.parent.as_deref())
+    };
+    let (mut public_paths, mut gaps) = (Vec::new(), Vec::new());
+    for (index, one) in all.iter().enumerate().filter(|(_, one)| is_open(one)) {
+        let is_below = |path: &String| match one.paths.literal() {
+            Some(own) => own.starts_with(stem(path)),
+            None => may_reach(one, stem(path)),
+        };
+        if !covered.iter().any(is_below) || is_in_public(one) {
             continue;
         }
         let Some(path) = one.paths.literal().filter(|_| can_be_exempt(one, all)) else {
-            notes.differs(one.source, "it needs the password too, within what basic_auth covers");
+            match one.scope.get("auth_basic").filter(|realm| realm.arg(0) == "off") {
+                Some(off) => gaps.push((
+                    index,
+                    Gap::new(off, "basic_auth.public_paths cannot exempt exactly this location"),
+                )),
+                None => notes.differs(
+                    one.source,
+                    "it needs the password too, within what basic_auth covers",
+                ),
+            }
             continue;
         };
-        public_paths.push(path);
+        public_paths.push(path.to_owned());
         routes.extend(one.slash_redirect(all, true));
         if one.prefix().is_none() {
             notes.differs(one.source, "the paths below it get 403, because they need no password");
@@ -80,11 +110,14 @@ pub(super) fn translate(all: &mut [Location<'_>], secret: &str, notes: &mut Note
                 .push(Route::new(one.source, starting_with(stem(path), "(/.*)?")).responding(403));
         }
     }
-    let settings = json!({
-        "secret": secret, "realm": realm, "paths": paths, "public_paths": public_paths,
-        "public_clients": public_clients, "pass_password": true,
-    });
-    Passwords { settings, file: Some(file), routes }
+    gaps.into_iter().for_each(|(index, gap)| all[index].gaps.push(gap));
+    public_paths
+}
+
+/// Returns whether the location of a `pattern` may get a request for a path that begins with `path`.
+fn may_reach(pattern: &Location<'_>, path: &str) -> bool {
+    let is_related = |parent: &str| parent.starts_with(path) || path.starts_with(parent);
+    pattern.parent.as_deref().is_none_or(is_related)
 }
 
 /// Returns whether no protected location gets a request that `public_paths` would exempt for `own`.
@@ -97,7 +130,9 @@ fn can_be_exempt(own: &Location<'_>, all: &[Location<'_>]) -> bool {
         && !path.ends_with("/.")
         && protected.all(|other| match other.paths.literal() {
             Some(theirs) => !theirs.starts_with(path),
-            None => own.prefix().is_none() || own.is_early && !other.is_early,
+            None => {
+                own.prefix().is_none() || own.is_early && !other.is_early || !may_reach(other, path)
+            }
         })
 }
 

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::config::Directive;
 use super::forwarding::{FILES, Forwarder, body_keys, unique_name};
 use super::hosts::{self, Hosts, has_tls};
+use super::limits::Limits;
 use super::locations::{self, Location};
 use super::notes::{Gap, Notes};
 use super::patterns::Paths;
@@ -22,6 +23,7 @@ struct Import<'a> {
     http: &'a [Directive],
     sites: BTreeSet<String>,
     services: BTreeMap<String, String>,
+    limits: Limits,
     notes: Notes,
 }
 
@@ -32,7 +34,7 @@ pub(super) fn translate(config: &[Directive], gateway: &ServiceName) -> (Option<
     for other in named(config, &["stream", "mail"]) {
         notes.differs(other, "it is left out: see TCP sites");
     }
-    let mut import = Import { gateway, http, sites, services, notes };
+    let mut import = Import { gateway, http, sites, services, limits: Limits::default(), notes };
     let mut servers = named(http, &["server"]);
     // A name belongs to one site, and one with TLS also redirects from HTTP.
     servers.sort_by_key(|server| !has_tls(server));
@@ -61,6 +63,7 @@ pub(super) fn translate(config: &[Directive], gateway: &ServiceName) -> (Option<
         };
         import.notes.step(&format!("register the service {service}, which is at {at}"));
     }
+    policy += &import.limits.print();
     ((!policy.is_empty()).then(|| policy.trim_end().to_owned()), import.notes)
 }
 
@@ -76,7 +79,6 @@ impl Import<'_> {
         gaps.extend(review(&server.block, &mut self.notes));
         gaps.extend(self.set_tls(&mut keys, &name, server, &scope).err());
         gaps.extend(self.set_clients(&mut keys, server));
-        self.set_rate(&mut keys, server, &scope);
         keys["gateway"] = json!(self.gateway);
         keys["compress"] = scope.has("gzip", "on").then_some(true).into();
 
@@ -89,6 +91,7 @@ impl Import<'_> {
             site: &name,
             has_tls: has_tls(server),
             services: &mut self.services,
+            limits: &mut self.limits,
             client_headers: BTreeMap::new(),
             site_keys: body_keys(&scope),
             notes: &mut self.notes,
@@ -180,35 +183,6 @@ impl Import<'_> {
         let is_hidden = listens.iter().all(|listen| is_local(listen) || is_private(listen));
         let why = "the gateway may have public addresses too: set allow_clients if that matters";
         listens.iter().find(|listen| is_hidden && is_private(listen)).map(|one| Gap::new(one, why))
-    }
-
-    fn set_rate(&mut self, keys: &mut Value, server: &Directive, scope: &Scope<'_>) {
-        let own = scope.get("limit_req");
-        let inner = named(&server.block, &["location"]).into_iter();
-        for limit in inner.flat_map(|location| named(&location.block, &["limit_req"])) {
-            self.notes
-                .differs(limit, "THIS LIMIT IS NOT ENFORCED: write a [[limit]] for the service");
-        }
-        if let Some(limit) = own {
-            let zone = format!("{}:", limit.arg(0));
-            let is_own = |one: &&Directive| {
-                one.arg(0).ends_with("remote_addr")
-                    && one.args.iter().any(|arg| arg.starts_with(&zone))
-            };
-            let zone = named(self.http, &["limit_req_zone"]).into_iter().find(is_own);
-            let rate =
-                zone.iter().flat_map(|zone| &zone.args).find_map(|arg| arg.strip_prefix("rate="));
-            keys["client_rate"] = rate.map(|rate| rate.replace("r/", "/")).into();
-            self.notes.differs(
-                limit,
-                match rate {
-                    Some(_) => {
-                        "client_rate has no queue and no separate burst, and responds with 429"
-                    }
-                    None => "THIS LIMIT IS NOT ENFORCED: set client_rate for the site",
-                },
-            );
-        }
     }
 
     fn set_secret(&mut self, secret: &str, files: &[&str]) {

@@ -56,6 +56,7 @@ fn whatever_might_refuse_a_request_closes_its_location() {
         "if ($http_upgrade) { return 403; }",
         "if ($http_x_ip) { return 403; } proxy_set_header X-IP $remote_addr;",
         "auth_basic $realm; auth_basic_user_file users;",
+        "limit_req zone=elsewhere;",
     ] {
         let (policy, notes) =
             import(&format!("location /a/ {{ {directive} proxy_pass http://app; }}"));
@@ -67,6 +68,27 @@ fn whatever_might_refuse_a_request_closes_its_location() {
     let (policy, _) =
         import("location ~ /a(?<!b) { deny all; } location / { proxy_pass http://app; }");
     assert!(policy.contains("{ path_prefix = \"/\" }\nrespond = { status = 503 }"), "{policy}");
+}
+
+#[test]
+fn auth_basic_off_is_exempted_or_reported() {
+    let pass = "proxy_pass http://app;";
+    for (public, other, is_exempt) in [
+        ("/pub/", "location /a/ { location ~ x$ { PASS } PASS }", true),
+        ("/pub/", "location ~ x$ { PASS }", false),
+        ("^~ /pub/", "location ~ x$ { PASS }", true),
+        ("/pub/", "location /pub/a/ { PASS }", false),
+        ("~ y$", "", false),
+    ] {
+        let nested = if public.starts_with('~') { "" } else { "location ~ z$ { PASS }" };
+        let server = format!(
+            "auth_basic a; auth_basic_user_file users; location / {{ PASS }} {other} \
+             location {public} {{ auth_basic off; {nested} PASS }}"
+        );
+        let (policy, notes) = import(&server.replace("PASS", pass));
+        assert_eq!(policy.contains("public_paths = [\"/pub/\"]"), is_exempt, "{policy}");
+        assert_eq!(notes.refused.is_empty(), is_exempt, "{server}\n{notes:?}");
+    }
 }
 
 #[test]
