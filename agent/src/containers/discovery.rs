@@ -29,6 +29,8 @@ struct Running {
     addresses: Vec<IpAddr>,
     published: Vec<u16>,
     ports: BTreeSet<u16>,
+    /// The mesh carries no UDP, so these must stay open.
+    udp_ports: BTreeSet<u16>,
 }
 
 /// The index of a caller, that of its callee, and the callee's port.
@@ -48,9 +50,12 @@ pub async fn discover(
             let pid = all[index].pid;
             // The container may have ended, or have no IPv6.
             let read = |name| std::fs::read_to_string(format!("/proc/{pid}/net/{name}"));
-            let text = ["tcp", "tcp6"].map(|name| read(name).unwrap_or_default()).concat();
-            let sockets = Vec::from_iter(text.lines().filter_map(TcpSocket::parse));
-            observe(&mut all, index, &sockets, &mut calls);
+            let [tcp, udp] = [["tcp", "tcp6"], ["udp", "udp6"]].map(|names| {
+                let text = names.map(|name| read(name).unwrap_or_default()).concat();
+                Vec::from_iter(text.lines().filter_map(TcpSocket::parse))
+            });
+            observe(&mut all, index, &tcp, &mut calls);
+            all[index].udp_ports.extend(udp.iter().filter_map(udp_server_port));
         }
         if started_at.elapsed() >= duration {
             return propose(&all, &calls).map_err(io::Error::other);
@@ -70,7 +75,7 @@ async fn running(platform: ContainerPlatform, grant: &Grant) -> Result<Vec<Runni
             labels: found.labels(),
             addresses: found.interfaces().unwrap_or_default(),
             published: container.published,
-            ports: BTreeSet::new(),
+            ..Running::default()
         });
     }
     all.retain(|one| !one.addresses.is_empty());
@@ -88,6 +93,15 @@ fn observe(all: &mut [Running], index: usize, sockets: &[TcpSocket], calls: &mut
         let ways = [(other, index, local.port()), (index, other, remote.port())];
         calls.extend(ways.into_iter().find(|(_, callee, port)| all[*callee].ports.contains(port)));
     }
+}
+
+/// Returns the port of a UDP `socket` that is neither connected nor at a port for clients.
+fn udp_server_port(socket: &TcpSocket) -> Option<u16> {
+    const EPHEMERAL_PORTS_START: u16 = 32_768;
+    let is_unconnected = socket.remote.is_none_or(|remote| remote.port() == 0);
+    let port = socket.local.port();
+    (is_unconnected && !socket.local.ip().is_loopback() && port < EPHEMERAL_PORTS_START)
+        .then_some(port)
 }
 
 impl Running {
@@ -131,7 +145,7 @@ impl Running {
             ("service", service.to_string()),
             ("port", list(main.iter().collect())),
             ("ports", list(self.ports.iter().filter(|port| Some(**port) != main).collect())),
-            ("direct_ports", list(self.published.iter().collect())),
+            ("direct_ports", list(self.published.iter().chain(&self.udp_ports).collect())),
             ("plaintext", "permissive".to_owned()),
             ("transparent", if_serving("true")),
         ];
@@ -219,12 +233,19 @@ mod tests {
         ];
         let mut calls = Calls::new();
         observe(&mut all, 0, &sockets, &mut calls);
+        let udp = [
+            ("0.0.0.0:8125", "0.0.0.0:0"),
+            ("0.0.0.0:40000", "0.0.0.0:0"),
+            ("10.0.0.1:9", "10.0.0.2:53"),
+        ];
+        all[0].udp_ports.extend(udp.iter().filter_map(|it| udp_server_port(&socket(it.0, it.1))));
         let files = propose(&all, &calls).unwrap();
         assert_eq!(files["policy.toml"], "[[allow.shop-db]]\nfrom = [\"job\", \"my-app\"]\n");
         assert_eq!(files["job.labels"], "mesh.plaintext=permissive\nmesh.service=job\n");
         let shop: Value = serde_norway::from_str(&files["compose.shop.yaml"]).unwrap();
         let labels = &shop["services"]["db"]["labels"];
         assert_eq!([&labels["mesh.port"], &labels["mesh.ports"]], ["5432", "80"]);
+        assert_eq!(labels["mesh.direct_ports"], "8125");
         assert_eq!(shop["services"]["My_App"]["labels"]["mesh.service"], "my-app");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// A line of `tcp` or `tcp6`.
+/// A line of `tcp` or `tcp6`. Those of `udp` and `udp6` begin with the same columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TcpSocket {
     pub(super) local: SocketAddr,
