@@ -11,7 +11,7 @@ mod conntrack;
 mod holds;
 mod host_rules;
 mod programs;
-mod queue;
+pub(crate) mod queue;
 mod redirects;
 mod serve;
 

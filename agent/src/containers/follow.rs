@@ -34,7 +34,6 @@ use super::grant::grant_path;
 use super::kubernetes::pods::Pods;
 use super::neighbors::Directory;
 use super::protocol::{self, Attachment, ListedContainer, Listing, Listings, Request};
-use crate::backoff;
 use crate::config::SourceConfig;
 use crate::flows::PlaintextFlows;
 use crate::health::Report;
@@ -106,10 +105,13 @@ impl ContainerCaller for CallerAddresses {
     }
 
     fn resolve(&self, address: SocketAddr) -> Option<LocalAddress> {
+        self.resolve_for(address, 0)
+    }
+
+    fn resolve_for(&self, address: SocketAddr, client_port: u16) -> Option<LocalAddress> {
         let upstream = self.upstreams.get(&address).cloned().map(LocalAddress::Upstream);
         upstream.or_else(|| (self.servers)(&self.key, &self.service, address)).or_else(|| {
-            let found =
-                self.directory.borrow().resolve(address, &self.key, backoff::random_permille());
+            let found = self.directory.borrow().resolve(address, &self.key, client_port.into());
             found.map(LocalAddress::Neighbors)
         })
     }
@@ -302,6 +304,7 @@ async fn serve_container(
         accepting.push(deps.listeners.serve(&TcpListener::from(tcp), caller.clone())?.drop_guard());
         dns.push(Arc::new(udp.into()));
     }
+    accepting.push(deps.listeners.hold_handshakes(caller).drop_guard());
     Ok(ServedSockets { dns, _accepting: accepting, replaced_at: None })
 }
 

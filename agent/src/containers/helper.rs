@@ -5,6 +5,7 @@
 
 mod engines;
 mod grants;
+mod handshakes;
 mod network;
 mod probers;
 mod reconcile;
@@ -58,7 +59,7 @@ pub(super) async fn run() -> Result<(), String> {
     telemetry::init_at(config.log_format, &config.log).map_err(|error| error.to_string())?;
     mesh_net::open_files::raise();
     let listener = listen().map_err(|error| format!("cannot listen: {}", Chain(&*error)))?;
-    let table = ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config))?;
+    let table = ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config)).await?;
     let helper = Arc::new(Helper { table, agent_socket: config.socket });
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let table = &helper.table;
@@ -115,6 +116,9 @@ impl Helper {
         timeout(REQUEST_TIMEOUT, input.read_until(b'\n', &mut line)).await??;
         let result = match serde_json::from_slice(&line) {
             Ok(Request::Watch) => return self.send_listings(stream).await,
+            Ok(Request::Handshakes { key }) => {
+                return handshakes::serve(&self.table, &key, stream).await;
+            }
             Ok(request) => self.respond(request, stream.peer_cred()?.uid() == 0).await,
             Err(_) => {
                 Err("mesh-containers.service does not understand the request: restart it"
@@ -150,7 +154,7 @@ impl Helper {
             }
             Request::Neighbors => return Ok((json!(*self.table.neighbors()), Vec::new())),
             Request::SetNeighbors { neighbors } => self.table.set_neighbors(neighbors),
-            Request::Watch => {}
+            Request::Watch | Request::Handshakes { .. } => {}
             _ if !is_root => return Err("only root may attach and stop containers".to_owned()),
             Request::Attach { container, image } => {
                 engines::check_image(&self.table, container.platform, image.as_deref()).await?;

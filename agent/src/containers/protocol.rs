@@ -113,6 +113,9 @@ pub(super) enum Request {
     Socket { key: String, purpose: SocketPurpose },
     /// Returns a new socket in a container, and the address at which `port` has a listener.
     SocketTo { key: String, port: u16 },
+    /// Holds a container's handshakes with its neighbors. Both sides then send the firewall
+    /// helper's messages about handshakes.
+    Handshakes { key: String },
     /// Returns the last [`Neighbors`] that were set.
     Neighbors,
     /// Sets the addresses that containers redirect to the agent.

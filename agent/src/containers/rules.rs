@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
-use mesh_core::intercept::{Net, Ports, with_stale_entry_rules};
+use mesh_core::intercept::{HOLD_QUEUES, HOLD_TTL, Net, Ports, with_stale_entry_rules};
 use mesh_proxy::container_sockets::SocketPurpose;
 
 use super::claim::Claim;
@@ -56,6 +56,41 @@ pub(super) struct ContainerRules<'a> {
     pub(super) proof: u64,
     /// Whether its engine keeps networks apart, so that only containers on its own are neighbors.
     pub(super) is_isolated: bool,
+    pub(super) hold: HoldAction,
+}
+
+/// How a handshake with a neighbor gets into the helper's queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HoldAction {
+    Queue,
+    /// The kernel lacks nft_queue, so iptables queues what nftables marks.
+    Mark,
+}
+
+impl HoldAction {
+    fn statement(self, ttl: &str) -> String {
+        match self {
+            Self::Queue => format!("queue num {} bypass", HOLD_QUEUES.start),
+            Self::Mark => format!("{ttl} set {HOLD_TTL}"),
+        }
+    }
+}
+
+/// Returns a script that the kernel accepts only if it has nft_queue.
+pub(super) fn queue_check() -> String {
+    format!("table {TABLE} {{\n{}}}\n", chain("hold", [HoldAction::Queue.statement("")]))
+}
+
+/// Returns the programs and their rules that queue the handshakes with a `HoldAction::Mark`.
+pub(super) fn iptables_hold() -> [(&'static str, String); 2] {
+    [("iptables-nft", "ttl"), ("ip6tables-nft", "hl")].map(|(program, ttl)| {
+        let rule = format!(
+            "INPUT -i lo -p tcp --tcp-flags SYN,ACK SYN,ACK -m {ttl} --{ttl}-eq {HOLD_TTL} \
+             -j NFQUEUE --queue-num {} --queue-bypass",
+            HOLD_QUEUES.start
+        );
+        (program, rule)
+    })
 }
 
 /// Returns the mark of the sockets that the helper makes for `purpose`.
@@ -131,6 +166,7 @@ impl ContainerRules<'_> {
                     ),
                 ],
             ),
+            chain("hold", self.hold()),
             chain("inbound", self.inbound()),
         ];
         let sets = [4, 6].map(|version| {
@@ -197,6 +233,20 @@ impl ContainerRules<'_> {
         // Its own addresses are exempt from those, and from the two sets of neighbors.
         lines.insert(at - 2, "fib daddr type local return".to_owned());
         lines
+    }
+
+    /// The listener's SYN-ACK has the dialed address as its source again.
+    fn hold(&self) -> Vec<String> {
+        let families = [(4, "ip", "127.0.0.1", "ip ttl"), (6, "ip6", "::1", "ip6 hoplimit")];
+        let rules = families.map(|(version, ip, listener, ttl)| {
+            format!(
+                "iif lo tcp flags & (syn | ack) == syn | ack ct reply {ip} saddr {listener} \
+                 {ip} saddr . tcp sport @neighbors{version} {}",
+                self.hold.statement(ttl)
+            )
+        });
+        let hook = "type filter hook input priority -160; policy accept;".to_owned();
+        [hook].into_iter().chain(rules).collect()
     }
 
     fn inbound(&self) -> Vec<String> {

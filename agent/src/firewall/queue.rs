@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use mesh_core::intercept::{HOLD_QUEUES, Handshake};
+use mesh_core::intercept::Handshake;
 use mesh_sys::sync::Unpoisoned;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
@@ -34,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(100);
 type Packet = (u32, Vec<u8>);
 
 #[derive(Debug)]
-pub(super) struct HandshakeQueue {
+pub(crate) struct HandshakeQueue {
     socket: OwnedFd,
     held: Mutex<BTreeMap<Handshake, Packet>>,
     number: AtomicU16,
@@ -42,7 +43,7 @@ pub(super) struct HandshakeQueue {
 }
 
 impl HandshakeQueue {
-    pub(super) fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
         let socket =
             rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))?;
@@ -52,8 +53,8 @@ impl HandshakeQueue {
         Ok(Self { socket, held: Mutex::default(), number: 0.into(), is_closed: false.into() })
     }
 
-    /// Takes a queue that no other process has, and returns its number.
-    pub(super) fn bind(&self) -> io::Result<u16> {
+    /// Takes one of the queues `numbers` that no other process has, and returns its number.
+    pub(crate) fn bind(&self, numbers: Range<u16>) -> io::Result<u16> {
         let settings = [
             attribute(CONFIG_COMMAND, &[BIND, 0, 0, 0]),
             attribute(CONFIG_COPY, &[0, 0, 0, COPIED_BYTES, COPY_PACKET]),
@@ -62,7 +63,7 @@ impl HandshakeQueue {
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
         let (deadline, mut buffer) = (Instant::now() + BIND_WITHIN, [0; 4096]);
-        let mut numbers = HOLD_QUEUES.cycle();
+        let mut numbers = numbers.cycle();
         loop {
             let number = numbers.next().unwrap_or_default();
             self.number.store(number, Ordering::Relaxed);
@@ -92,24 +93,37 @@ impl HandshakeQueue {
 
     /// Calls `report` for each new handshake, until the queue is closed. Returns after `LINGER`.
     pub(super) fn run(&self, report: impl Fn(Handshake) -> io::Result<()>) {
-        let mut buffer = [0; 4096];
         while !self.is_closed() {
-            let Ok((len, _)) = rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())
-            else {
-                continue;
-            };
-            let Some((id, packet)) = parse_packet(&buffer[..len]) else { continue };
-            let Some(handshake) = Handshake::of_reply(packet) else {
-                self.send_verdict(id, ACCEPT, None);
-                continue;
-            };
-            let earlier = self.held().insert(handshake, (id, packet.to_vec()));
-            match earlier {
-                Some((id, _)) => self.send_verdict(id, DROP, None),
-                None => _ = report(handshake),
+            if let Ok(Some(handshake)) = self.receive(RecvFlags::empty()) {
+                let _gone = report(handshake);
             }
         }
         self.pass_on();
+    }
+
+    /// Reads one message, and returns its handshake unless that is held already.
+    pub(crate) fn receive(&self, flags: RecvFlags) -> io::Result<Option<Handshake>> {
+        let mut buffer = [0; 4096];
+        let (len, _) = rustix::net::recv(&self.socket, &mut buffer[..], flags)?;
+        let Some((id, packet)) = parse_packet(&buffer[..len]) else { return Ok(None) };
+        let Some(handshake) = Handshake::of_reply(packet) else {
+            self.send_verdict(id, ACCEPT, None);
+            return Ok(None);
+        };
+        let earlier = self.held().insert(handshake, (id, packet.to_vec()));
+        earlier.iter().for_each(|(id, _)| self.send_verdict(*id, DROP, None));
+        Ok(earlier.is_none().then_some(handshake))
+    }
+
+    /// Lets all handshakes complete, also those that have not been read.
+    pub(crate) fn accept_all(&self) {
+        for _ in 0..HELD_MAX {
+            if self.receive(RecvFlags::DONTWAIT).is_err() {
+                break;
+            }
+        }
+        let held = std::mem::take(&mut *self.held());
+        held.into_values().for_each(|(id, _)| self.send_verdict(id, ACCEPT, None));
     }
 
     /// Moves the held packets, and those that still arrive, to the queue of the next helper.
@@ -131,7 +145,7 @@ impl HandshakeQueue {
     }
 
     /// Lets `handshake` complete if it `is_accepted`, and otherwise resets it.
-    pub(super) fn release(&self, handshake: Handshake, is_accepted: bool) {
+    pub(crate) fn release(&self, handshake: Handshake, is_accepted: bool) {
         let Some((id, packet)) = self.held().remove(&handshake) else { return };
         self.send_verdict(id, ACCEPT, Handshake::refusal(packet).filter(|_| !is_accepted));
     }
@@ -163,6 +177,12 @@ impl HandshakeQueue {
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<Handshake, Packet>> {
         self.held.lock().unpoisoned()
+    }
+}
+
+impl AsFd for HandshakeQueue {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 
-use mesh_core::intercept::{HelperEvent, HelperRequest, MemberRules, stamp_script};
+use mesh_core::intercept::{HOLD_QUEUES, HelperEvent, HelperRequest, MemberRules, stamp_script};
 use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
@@ -94,7 +94,7 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io:
                 let result = match request {
                     HelperRequest::Hold(addresses) => match bound {
                         Some(number) => Ok(number),
-                        None => queue.bind().inspect(|number| {
+                        None => queue.bind(HOLD_QUEUES).inspect(|number| {
                             bound = Some(*number);
                             scope.spawn(|| queue.run(|held| send(HelperEvent::Held(held))));
                             scope.spawn(|| restore_after_deletions(holds, queue));

@@ -112,6 +112,7 @@ remedies! {
     run_doctor() "run `mesh doctor` there";
     reload_agent() "correct the cause there, and run `systemctl reload mesh-agent`";
     read_errors(unit) "`journalctl -u {unit} -p err -n 50` there has the details";
+    queue_handshakes() "install iptables there, because the kernel lacks nft_queue";
     start_helper() "install nftables there, and iptables if the kernel lacks nft_queue; then run `systemctl start mesh-firewall.socket`";
     name_users() "a unit that a service file there names came and went while the agent was stalled; identify that service by a `user` of its own, in place of `unit`";
     make_transparent(service)
@@ -226,6 +227,7 @@ remedies! {
 
     // Releases, usage and the KV store
     retire_release(service) "remove its instances and pools, declare the next release, or run `mesh rollout retry {service}`";
+    start_release(service, serving, past) "start {serving} of {service} again, and stop {past} if its answers do more harm than an error";
     see_rollout(service) "`mesh rollout status {service}` shows what it waits for; run `mesh rollout pause {service}` if that is intended";
     raise_quota(service, quota, amount, keys) "see `mesh service quota list {service}`; raise the quota, or run `mesh service quota grant {service}/{quota} {amount}{keys}`";
     purge_usage(service) "remove the keys that have many values, export the usage, and have an admin run `mesh service purge-usage {service}`";

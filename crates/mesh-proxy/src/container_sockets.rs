@@ -171,6 +171,11 @@ pub async fn probe_as_neighbor(key: &str, port: u16) -> io::Result<Option<Socket
     }
 }
 
+/// Fails unless the container `key` could connect to `destination` without the mesh.
+pub(crate) async fn probe_outside(key: &str, destination: SocketAddr) -> io::Result<()> {
+    half_open(open(key, outside(destination.ip())).await?.0, destination).await
+}
+
 /// Returns whether `ip` is an address of the container `key`.
 ///
 /// # Errors

@@ -5,7 +5,7 @@ pub mod container;
 pub(crate) mod explicit;
 pub mod instance_address;
 pub(crate) mod mtls;
-mod neighbor;
+pub(crate) mod neighbor;
 pub(crate) mod transparent;
 pub mod virtual_ip;
 

@@ -7,6 +7,7 @@
 //! and health plays no part.
 
 mod addresses;
+mod containers;
 mod probe;
 mod self_check;
 

@@ -134,6 +134,12 @@ def conda(package: str, version: str) -> str:
     return f"/opt/tools/{package}"
 
 
+def traefik_files() -> dict[str, str]:
+    """Returns where a container of `box` needs each of the host's files to run /traefik."""
+    loader = "/lib64/ld-linux-x86-64.so.2"
+    return {"/traefik": f"{conda('traefik', '3.7.1')}/bin/traefik", loader: loader}
+
+
 @contextmanager
 def container_hosts(fleet: Fleet, *names: str) -> Iterator[list[ContainerHost]]:
     """Starts hosts, of which the first has the server and the unit."""

@@ -6,7 +6,7 @@ import random
 
 from fleet import SHORT, Fleet, eventually, expect
 
-from scenes.container_host import ContainerHost, container_hosts, url
+from scenes.container_host import ContainerHost, container_hosts, traefik_files, url
 from scenes.orchestrators import link
 
 GRANT = "/etc/mesh/containers.d/docker.toml"
@@ -33,6 +33,12 @@ from = ["app"]
 [[allow.sick-tcp]]
 from = ["app"]
 """
+TRAEFIK_POLICY = """
+[service.site]
+protocol = "http"
+[[allow.site]]
+from = ["traefik"]
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -46,6 +52,7 @@ def compose(fleet: Fleet) -> None:
         host.sh("cd shop; docker-compose up -d")
         joining(host)
         closing(host)
+        traefik(host)
         networks(host)
         health(host)
         unhealthy(host)
@@ -119,6 +126,29 @@ def closing(host: ContainerHost) -> None:
     eventually("db is closed again", 20, lambda: "refused" in get(host, "outsider", "db:5432"))
 
 
+def traefik(host: ContainerHost) -> None:
+    """Traefik finds its backends' addresses in Docker, and calls them through the mesh."""
+    host.write("/root/policy.toml", host.sh("cat policy.toml") + TRAEFIK_POLICY)
+    host.write(GRANT, 'services = ["*"]\nallow_plaintext = ["front", "traefik"]\n')
+    host.sh("mesh apply policy.toml")
+    rule = "'traefik.http.routers.site.rule=PathPrefix(`/`)'"
+    port = "traefik.http.services.site.loadbalancer.server.port=8080"
+    for name in ("site-1", "site-2"):
+        host.serve("docker", name, "site", f"-l traefik.enable=true -l {rule} -l {port}")
+    files = traefik_files() | {"/var/run/docker.sock": "/run/docker.sock"}
+    mounts = " ".join(f"-v {path}:{to}" for to, path in files.items())
+    host.sh(
+        "docker run -d --name traefik -l mesh.service=traefik -l mesh.direct_ports=80 -p 8089:80 "
+        f"{mounts} box /traefik --providers.docker --providers.docker.exposedbydefault=false "
+        "--entrypoints.web.address=:80 --global.checknewversion=false"
+    )
+    ask = "curl -s -m 10 127.0.0.1:8089/cgi-bin/hop"
+    host.healthy("site", 2)
+    eventually("Traefik calls as traefik", 30, lambda: host.sh(ask) == "traefik")
+    expect({host.sh(ask) for _ in range(10)} == {"traefik"}, "a backend is unreachable")
+    host.sh("docker rm -f traefik site-1 site-2")
+
+
 def networks(host: ContainerHost) -> None:
     """Docker's networks stay apart, and one that is connected later carries calls."""
     labels = "-l mesh.service=app --network jail"
@@ -171,7 +201,7 @@ def unhealthy(host: ContainerHost) -> None:
 
 
 def senders(host: ContainerHost) -> None:
-    """A line that was sent after a successful connect arrives, although the receiver was down."""
+    """Connect fails from the moment when the receiver has ended, so that no sender loses a line."""
     labels = "-l mesh.service=sick-tcp -l mesh.port=8080 --network shop_default"
     host.sh(f"docker run -d --name sink {labels} -v /srv:/out box sleep 9999")
     host.write("/srv/receive", "exec nc -ll -p 8080 -e dd of=/out/got oflag=append conv=notrunc\n")
@@ -187,11 +217,12 @@ def senders(host: ContainerHost) -> None:
         return set(host.attempt("cat /srv/got").split())
 
     eventually("the receiver is up", 30, lambda: send("up") and "up" in received())
-    host.sh("docker exec sink killall nc")
-    sent = {line for line in ("one", "two", "three") if send(line)}
-    host.sh("docker exec -d sink sh /out/receive")
-    eventually("the receiver is back", 30, lambda: send("back") and "back" in received())
-    eventually(f"{sent} arrive", 30, lambda: sent <= received())
+    for turn in ("first", "reloaded"):
+        host.sh("docker exec sink sh -c 'killall nc; while pidof nc; do sleep 0.01; done'")
+        sent = [line for line in ("one", "two", "three") if send(line)]
+        expect(not sent, f"connect succeeded for {sent} at a closed port")
+        host.sh("systemctl reload mesh-agent; docker exec -d sink sh /out/receive")
+        eventually("the receiver is back", 30, lambda line=turn: send(line) and line in received())
     host.sh("docker rm -f sink")
 
 

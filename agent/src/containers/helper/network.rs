@@ -15,6 +15,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::containers::proc_net::{TcpSocket, own_addresses};
@@ -34,6 +35,8 @@ pub(super) struct Network {
     file: Arc<File>,
     host: Arc<File>,
     pub(super) inode: u64,
+    /// Held by the session that has the namespace's queue of handshakes.
+    pub(super) queue_turn: Arc<Mutex<()>>,
 }
 
 /// The agent's sockets in a container.
@@ -52,17 +55,19 @@ pub(super) fn inode_at(path: &Path) -> Option<u64> {
 impl Network {
     pub(super) fn of_host() -> io::Result<Self> {
         let host = Arc::new(File::open("/proc/self/ns/net")?);
-        Ok(Self { inode: host.metadata()?.ino(), file: host.clone(), host })
+        let (inode, queue_turn) = (host.metadata()?.ino(), Arc::default());
+        Ok(Self { inode, file: host.clone(), host, queue_turn })
     }
 
     /// Opens another namespace.
     pub(super) fn open(&self, path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        Ok(Self { inode: file.metadata()?.ino(), file: Arc::new(file), host: self.host.clone() })
+        let (inode, queue_turn) = (file.metadata()?.ino(), Arc::default());
+        Ok(Self { inode, file: Arc::new(file), host: self.host.clone(), queue_turn })
     }
 
     /// Runs `work` inside. It aborts if it cannot return, because all else would go to the container.
-    fn inside<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
+    pub(super) fn inside<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
         let enter =
             |file: &File| move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network));
         enter(&self.file).map_err(|error| format!("cannot enter its network: {error}"))?;
@@ -141,16 +146,19 @@ impl Network {
 
     /// Runs the nftables `script` inside.
     pub(super) async fn load(&self, script: &str) -> Result<(), String> {
-        self.run_nft(&["-f", "-"], script).await.map(drop)
+        self.run("nft", &["-f", "-"], script).await.map(drop)
     }
 
-    /// Runs nft inside, with `script` as its input. Returns the output.
-    pub(super) async fn run_nft(&self, options: &[&str], script: &str) -> Result<Vec<u8>, String> {
-        let mut command = Command::new("nft");
+    /// Runs `program` inside, with `script` as its input. Returns the output.
+    pub(super) async fn run(
+        &self, program: &str, options: &[&str], script: &str,
+    ) -> Result<Vec<u8>, String> {
+        let mut command = Command::new(program);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = self.inside(|| command.kill_on_drop(true).spawn());
+        let package = if program == "nft" { "nftables" } else { "iptables" };
         let mut child =
-            child.map_err(|error| format!("cannot run nft: {error}; install nftables"))?;
+            child.map_err(|error| format!("cannot run {program}: {error}; install {package}"))?;
         let running = async {
             if let Some(mut input) = child.stdin.take() {
                 // If it exits before it has read everything, its status tells why.
@@ -158,11 +166,12 @@ impl Network {
             }
             child.wait_with_output().await
         };
-        let output =
-            timeout(NFT_TIMEOUT, running).await.map_err(|_| "nft did not finish in time")?;
-        let output = output.map_err(|error| format!("cannot run nft: {error}"))?;
+        let output = timeout(NFT_TIMEOUT, running)
+            .await
+            .map_err(|_| format!("{program} did not finish in time"))?;
+        let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        let failed = || format!("nft failed: {}", errors.lines().next().unwrap_or_default());
+        let failed = || format!("{program} failed: {}", errors.lines().next().unwrap_or_default());
         output.status.success().then_some(output.stdout).ok_or_else(failed)
     }
 }

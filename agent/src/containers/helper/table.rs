@@ -33,7 +33,7 @@ use crate::containers::neighbors::Neighbors;
 use crate::containers::protocol::{
     Attachment, Container, Listing, MESSAGE_BYTES_MAX, Phase, PodSource, RECORDS_DIR, is_valid_id,
 };
-use crate::containers::rules::{self, AgentAddresses, ContainerRules};
+use crate::containers::rules::{self, AgentAddresses, ContainerRules, HoldAction};
 
 /// How long a container stays listed after it has ended.
 const LINGER: Duration = Duration::from_secs(2);
@@ -44,6 +44,7 @@ const NEIGHBORS_FILE: &str = ".neighbors";
 pub(super) struct ContainerTable {
     services_dir: PathBuf,
     host: Network,
+    pub(super) hold_action: HoldAction,
     state: Mutex<TableState>,
     /// Held while rules are loaded. It has the host's script for the kubelet.
     loading: tokio::sync::Mutex<String>,
@@ -87,7 +88,9 @@ struct RulesUpdate {
 
 impl ContainerTable {
     /// Starts from the records of the previous helper. The first review loads their rules.
-    pub(super) fn restore(services_dir: &Path, agent: AgentAddresses) -> Result<Self, String> {
+    pub(super) async fn restore(
+        services_dir: &Path, agent: AgentAddresses,
+    ) -> Result<Self, String> {
         let host = Network::of_host()
             .map_err(|error| format!("cannot open the host's network: {error}"))?;
         crate::identity::private_dir(Path::new(RECORDS_DIR))
@@ -116,9 +119,11 @@ impl ContainerTable {
         }
         let keys = Vec::from_iter(state.entries.keys().cloned());
         let (services_dir, state) = (services_dir.to_owned(), Mutex::new(state));
+        let has_queue = host.run("nft", &["-c", "-f", "-"], &rules::queue_check()).await.is_ok();
         let table = Self {
             services_dir,
             host,
+            hold_action: if has_queue { HoldAction::Queue } else { HoldAction::Mark },
             state,
             loading: Default::default(),
             listing: Default::default(),
@@ -406,8 +411,10 @@ impl ContainerTable {
         let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
         let (claim, grant, ports, proof) = (&claim, &grant, &sockets.ports, *proof);
         let is_isolated = listed.platform() == ContainerPlatform::Docker;
+        let hold = self.hold_action;
         let script =
-            ContainerRules { claim, grant, agent, ports, kubelet, proof, is_isolated }.script();
+            ContainerRules { claim, grant, agent, ports, kubelet, proof, is_isolated, hold }
+                .script();
         let commands = if script == entry.script {
             rules::neighbor_changes(&entry.neighbors.redirected, &neighbors.redirected)
         } else {

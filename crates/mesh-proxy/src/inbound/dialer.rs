@@ -167,7 +167,8 @@ impl AppDialer {
             Some(AppRoute::Socket(_)) => self.clone().connect().await.is_ok(),
             Some(AppRoute::Container(key)) => {
                 let probe = container_sockets::probe(key, self.address.port());
-                matches!(timeout(CONNECT_TIMEOUT, probe).await, Ok(Ok(())))
+                // A listener whose backlog is full does not answer.
+                !matches!(timeout(CONNECT_TIMEOUT, probe).await, Ok(Err(_)))
             }
             // A published port has no listener on this host.
             None => callers.has_listener(self.address) || is_listening(self.address).await,

@@ -40,10 +40,14 @@ impl Worker {
             let settings = config.service(service);
             let store = &self.shared.config;
             let Some(instance) = dialed_instance(store, &config.snapshot, service, target) else {
-                return false;
+                return !settings.pins_addresses()
+                    && self.replacement(&config.snapshot, service).is_some();
             };
             // The slot of a pool starts on demand, and other services' ports are not disclosed.
-            if !settings.pins_addresses() || self.shared.config.pools().get(&instance.id).is_some()
+            let listeners = store.app_listeners();
+            let is_container = listeners.get(&instance.id).is_some_and(|of| of.network().is_some());
+            if !settings.pins_addresses() && !is_container
+                || store.pools().get(&instance.id).is_some()
             {
                 return true;
             }

@@ -50,6 +50,10 @@ pub trait ContainerCaller: Send + Sync + 'static {
     fn service(&self) -> &ServiceName;
     /// Returns what it reaches at `address`, if that is special to it.
     fn resolve(&self, address: SocketAddr) -> Option<LocalAddress>;
+    /// Like `resolve`, with the same result for each call about the connection from `client_port`.
+    fn resolve_for(&self, address: SocketAddr, _client_port: u16) -> Option<LocalAddress> {
+        self.resolve(address)
+    }
 }
 
 /// Starts serving the listeners of containers.
@@ -80,7 +84,7 @@ impl ContainerListeners {
         let (stop, redirected) =
             (self.workers[0].shared.closing.child_token(), self.redirected.clone());
         // One worker accepts, because each would need a descriptor for every container.
-        let acceptor = self.next_worker.fetch_add(1, Ordering::Relaxed) % self.workers.len();
+        let acceptor = self.next_index();
         let serve = move |worker, stream, local| {
             set_up_and_serve(Box::pin(open(
                 worker,
@@ -92,6 +96,14 @@ impl ContainerListeners {
         };
         accept_callers(&self.workers, acceptor..acceptor + 1, (listener, false), &stop, serve)?;
         Ok(stop)
+    }
+
+    pub(crate) fn next_worker(&self) -> &Arc<Worker> {
+        &self.workers[self.next_index()]
+    }
+
+    fn next_index(&self) -> usize {
+        self.next_worker.fetch_add(1, Ordering::Relaxed) % self.workers.len()
     }
 }
 
@@ -105,7 +117,8 @@ async fn open(
     };
     worker.wait_for_certificate(|| worker.is_hosting(&*container)).await;
     let caller = Caller::Service(service.clone());
-    let choice = match container.resolve(destination) {
+    let client_port = stream.peer_addr().map_or(0, |client| client.port());
+    let choice = match container.resolve_for(destination, client_port) {
         Some(LocalAddress::Upstream(service)) => Some(NeighborChoice::Mesh(service.into())),
         Some(LocalAddress::Instance(target)) => {
             let service = target.service.clone().into();

@@ -62,13 +62,13 @@ impl Member {
 }
 
 /// Where a connection goes.
-pub(super) enum NeighborChoice {
+pub(crate) enum NeighborChoice {
     Mesh(Destination),
     Outside(SocketAddr),
 }
 
 /// Returns the first of `candidates` that can take a connection, or else the first of all.
-pub(super) async fn choose(worker: &Worker, candidates: &[Neighbor]) -> Option<NeighborChoice> {
+pub(crate) async fn choose(worker: &Worker, candidates: &[Neighbor]) -> Option<NeighborChoice> {
     let (store, first) = (&worker.shared.config, candidates.first()?);
     let mut changed = store.changed();
     let is_usable = |config: &ProxyConfig, neighbor: &Neighbor| match &neighbor.member {

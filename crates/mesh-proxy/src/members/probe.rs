@@ -30,7 +30,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// About when Linux gives up on a `connect`.
-const HOLD_MAX: Duration = Duration::from_secs(120);
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(120);
 
 /// Returns the verdict on `handshake`. A silent host makes the caller wait, as it would without the
 /// mesh, until the caller gives up or the servers declare that host gone. The connection is made by
@@ -130,7 +130,7 @@ async fn await_move(
 }
 
 /// Returns whether one of `members` listens, or `None` if only silent ones might.
-async fn is_any_open(
+pub(super) async fn is_any_open(
     worker: &Worker, to: &Destination, members: &[Endpoint], waits_for_agent: bool,
 ) -> Option<bool> {
     let ask = async |(member, position): (&Endpoint, u32)| {

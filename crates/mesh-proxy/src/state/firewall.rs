@@ -23,7 +23,7 @@ pub type FirewallRequest = (MemberRules, oneshot::Sender<Result<(), String>>);
 pub type HelperConnector =
     Arc<dyn Fn() -> io::Result<std::os::unix::net::UnixStream> + Send + Sync>;
 
-/// A connection of its own to the firewall helper.
+/// A connection of its own to the firewall helper, or to the container helper for handshakes.
 #[derive(Debug)]
 pub(crate) struct HelperSession {
     events: Lines<BufReader<OwnedReadHalf>>,
@@ -40,8 +40,12 @@ impl HelperSession {
             mesh_sys::fd_pass::send_fds(&stream, b"\n", listeners)?;
         }
         stream.set_nonblocking(true)?;
-        let (events, requests) = UnixStream::from_std(stream)?.into_split();
-        Ok(Self { events: BufReader::new(events).lines(), requests })
+        Ok(Self::new(UnixStream::from_std(stream)?))
+    }
+
+    pub(crate) fn new(stream: UnixStream) -> Self {
+        let (events, requests) = stream.into_split();
+        Self { events: BufReader::new(events).lines(), requests }
     }
 
     pub(crate) async fn send(&mut self, request: &HelperRequest) -> io::Result<()> {

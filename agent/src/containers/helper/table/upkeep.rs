@@ -112,7 +112,7 @@ impl ContainerTable {
             self.lock().entries.get(key)?.record.listed.addresses().iter().any(IpAddr::is_ipv6);
         // nftables 1.0.6 lists only one set at a time.
         for version in [4].into_iter().chain(has_ipv6.then_some(6)) {
-            match network.run_nft(&["-j", &rules::counts_query(version)], "").await {
+            match network.run("nft", &["-j", &rules::counts_query(version)], "").await {
                 Ok(listed) => output.extend(listed),
                 Err(error) => {
                     let mut state = self.lock();
