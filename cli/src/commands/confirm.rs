@@ -17,7 +17,7 @@ Examples:
   mesh policy confirm
   mesh policy confirm --undo")]
 pub struct ConfirmArgs {
-    /// Version to confirm, such as 12 or v12 [default: the current version]
+    /// Version to confirm, such as 12 or v12 [default: the pending version]
     #[arg(value_parser = parse_version, value_name = "VERSION")]
     pub number: Option<u64>,
     /// Revert the change now instead of keeping it

@@ -60,8 +60,11 @@ fn render(log: &PolicyHistory, now: UnixMillis) -> String {
     });
     let rows = table(&["VERSION", "WHEN", "BY", "FILES", "MESSAGE"], rows);
     let trial = log.confirm_until.map(|until| {
-        let (version, until) = (log.version, relative(until, now));
-        format!("\n\nv{version} will be rolled back {until} unless it is confirmed: `mesh policy confirm`")
+        // Other teams may have applied versions since.
+        let (what, until) = ("the last change with --confirm", relative(until, now));
+        format!(
+            "\n\n{what} will be rolled back {until} unless it is confirmed: `mesh policy confirm`"
+        )
     });
     rows + &trial.unwrap_or_default()
 }
@@ -105,7 +108,7 @@ mod tests {
             "VERSION  WHEN    BY                          FILES                        MESSAGE
 v13      2m ago  operator:alice (token:t-1)  +a.toml ~b ~c ~d and 1 more  web reads orders
 
-v13 will be rolled back in 5m unless it is confirmed: `mesh policy confirm`";
+the last change with --confirm will be rolled back in 5m unless it is confirmed: `mesh policy confirm`";
         assert_eq!(render(&all, NOW), want);
         all.versions[0].since = 8;
         assert!(render(&all, NOW).contains("\nv9..v13  2m ago"));

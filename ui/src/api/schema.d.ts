@@ -5394,7 +5394,7 @@ export interface components {
             /** @constant */
             type: "hello";
         } | {
-            /** @description When that version is rolled back, if it is pending confirmation. */
+            /** @description When the version that is pending confirmation is rolled back, if there is one. */
             confirm_until: components["schemas"]["Millis"] | null;
             /** @description The leader, if the server knows one. */
             leader: components["schemas"]["Name"] | null;
@@ -6000,7 +6000,7 @@ export interface components {
         };
         /** @description `GET /v1/policy/versions`. */
         PolicyHistory: {
-            /** @description The confirmation deadline, if the active version is pending confirmation. */
+            /** @description The confirmation deadline, if a version is pending confirmation. */
             confirm_until: components["schemas"]["Millis"] | null;
             /**
              * Format: uint64
@@ -8416,8 +8416,9 @@ export interface components {
              *     `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring`,
              *     `site_order_failing`, `metering_failing`, `cluster_unsupported`, `host_outage`,
              *     `host_warning`, `missing_user_source`, `member_down`, `member_lost`, `rollout_rolled_back`,
-             *     `rollout_stalled`, `pool_at_max`, `quota_nearly_used`, `ledger_filling`,
-             *     `elevated_errors`, `slow_responses`, `traffic_surge` or `traffic_stopped`. Later releases may add kinds.
+             *     `rollout_stalled`, `past_release_serves`, `pool_at_max`, `quota_nearly_used`,
+             *     `ledger_filling`, `elevated_errors`, `slow_responses`, `traffic_surge` or `traffic_stopped`.
+             *     Later releases may add kinds.
              */
             kind: string;
             /** @description What is wrong and why, for people to read. */

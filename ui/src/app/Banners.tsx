@@ -40,9 +40,7 @@ export function Banners() {
           changed, and data from {connection.server} may be out of date.
         </Notice>
       )}
-      {state?.confirm_until != null && (
-        <PendingChange version={state.policy_version} until={state.confirm_until} />
-      )}
+      {state?.confirm_until != null && <PendingChange until={state.confirm_until} />}
     </div>
   );
 }

@@ -9,6 +9,7 @@ export const links = {
   edge: (from: string, to: string) => href(['topology'], { from, to }),
   file: (file: string, line?: number) => href(['policy'], { file, line }),
   editor: (file: string, line?: number) => href(['policy', 'edit'], { file, line }),
+  history: () => href(['policy', 'history']),
   version: (version: number) => href(['policy', 'history', version]),
   tap: (service: string, filter?: Params) => href(['tap'], { service, ...filter }),
   why: (from: string, to: string, method?: string | null, path?: string | null) =>

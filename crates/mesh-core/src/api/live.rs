@@ -26,7 +26,7 @@ pub enum LiveLine {
         revision: Revision,
         /// The active policy version.
         policy_version: u64,
-        /// When that version is rolled back, if it is pending confirmation.
+        /// When the version that is pending confirmation is rolled back, if there is one.
         confirm_until: Option<UnixMillis>,
         /// The leader, if the server knows one.
         leader: Option<ServerName>,

@@ -209,7 +209,7 @@ pub struct RollbackRequest {
 pub struct PolicyHistory {
     /// The active version.
     pub version: u64,
-    /// The confirmation deadline, if the active version is pending confirmation.
+    /// The confirmation deadline, if a version is pending confirmation.
     pub confirm_until: Option<UnixMillis>,
     /// Up to 100 retained versions, newest first.
     pub versions: Vec<VersionInfo>,

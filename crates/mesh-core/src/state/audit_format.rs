@@ -155,7 +155,7 @@ pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1
         "" => String::new(),
         message => format!(", message {message}"),
     };
-    let pending = after.policy.trial.as_ref();
+    let pending = after.policy.trial.as_ref().filter(|_| before.policy.trial.is_none());
     let pending =
         pending.map_or_else(String::new, |pending| format!(", on trial until {}", pending.until));
     files("apply_policy", before, after, names, &format!("{pending}{message}"))

@@ -9,7 +9,9 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{ActiveFile, MeshState, PendingVersion};
-use crate::command::{CommandKind, EndTrial1, Outcome, Rejected};
+use crate::command::{ApplyPolicy1, CommandKind, EndTrial1, Outcome, Rejected};
+use crate::feature::Feature;
+use crate::replicated::policy_index::Files;
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write_object};
 
@@ -17,6 +19,25 @@ impl PendingVersion {
     /// Returns a copy without the files, which are compared separately.
     pub(super) fn without_files(&self) -> Self {
         Self { replaced: OrdMap::new(), ..self.clone() }
+    }
+
+    fn rejection(&self) -> Rejected {
+        Rejected::OnTrial { version: self.version, until: self.until }
+    }
+
+    /// Returns `files` with those that this version has replaced, which become `version`.
+    fn undone(&self, files: &Files, version: u64) -> Files {
+        let mut files = files.clone();
+        for (name, before) in &self.replaced {
+            match before {
+                Some(before) => {
+                    let file = ActiveFile { file: before.file.clone(), version };
+                    files.insert(name.clone(), Arc::new(file))
+                }
+                None => files.remove(name),
+            };
+        }
+        files
     }
 }
 
@@ -27,12 +48,29 @@ impl MeshState {
         Some(CommandKind::EndTrial1(EndTrial1 { version: pending.version, keep: false }))
     }
 
-    /// Rejects policy changes while a version is pending, because its rollback would undo them.
-    pub(super) fn reject_if_pending(&self) -> Result<(), Rejected> {
-        self.policy.trial.as_ref().map_or(Ok(()), |pending| {
-            let (version, until) = (pending.version, pending.until);
-            Err(Rejected::OnTrial { version, until })
-        })
+    /// Rejects policy changes while a version is pending, because its rollback would undo them. A
+    /// team may change other files than those of another team's pending version.
+    pub(super) fn reject_if_pending(
+        &self, by: &Principal, apply: &ApplyPolicy1,
+    ) -> Result<(), Rejected> {
+        let Some(pending) = &self.policy.trial else { return Ok(()) };
+        let mut names = apply.files.iter().map(|file| &file.name).chain(&apply.remove);
+        // An admin's version may lift a mandatory rule, against which the change is not checked.
+        let is_operators =
+            self.policy.versions.get(&pending.version).is_some_and(|it| it.operators);
+        let is_independent = self.supports(Feature::Releases)
+            && is_operators
+            && apply.confirm_ms.is_none()
+            && self.check_may_finish(by, pending).is_err()
+            && !names.any(|name| pending.replaced.contains_key(name));
+        if is_independent { Ok(()) } else { Err(pending.rejection()) }
+    }
+
+    /// Rejects the new `files` if they would be invalid after a rollback of the pending version.
+    pub(super) fn check_without_pending(&self, files: &Files) -> Result<(), Rejected> {
+        let Some(pending) = &self.policy.trial else { return Ok(()) };
+        let undone = pending.undone(files, self.policy.version);
+        self.check_and_index(&undone).map(drop).map_err(|_| pending.rejection())
     }
 
     /// Marks the active version as pending until `until`. `before` holds the files from before that
@@ -75,7 +113,8 @@ impl MeshState {
             };
             self.roll_back(&pending, by, &reason);
         }
-        Ok(Outcome::Policy { revision: self.revision, version: self.policy.version })
+        let version = if end.keep { end.version } else { self.policy.version };
+        Ok(Outcome::Policy { revision: self.revision, version })
     }
 
     /// Checks that `by` may write every service that the pending version changed.
@@ -94,22 +133,11 @@ impl MeshState {
     }
 
     /// Rolls back a pending version. The resulting files need no check, because they were checked
-    /// when first applied and nothing else has changed since.
+    /// when first applied, and with each change since.
     pub(super) fn roll_back(&mut self, pending: &PendingVersion, by: &Principal, reason: &str) {
         let files = self.policy.files.clone();
         self.policy.version += 1;
-        let version = self.policy.version;
-        for (name, before) in &pending.replaced {
-            match before {
-                Some(before) => {
-                    let file = ActiveFile { file: before.file.clone(), version };
-                    self.policy.files.insert(name.clone(), Arc::new(file));
-                }
-                None => {
-                    self.policy.files.remove(name);
-                }
-            }
-        }
+        self.policy.files = pending.undone(&files, self.policy.version);
         self.record_version(&files, by, reason);
         self.index_policy();
         self.mark_edge_dependents(&files);

@@ -28,7 +28,7 @@ use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write_object};
 
 /// New entries for the per-service index.
-type IndexEntries = BTreeMap<ServiceName, PolicyOfService>;
+pub(super) type IndexEntries = BTreeMap<ServiceName, PolicyOfService>;
 
 impl MeshState {
     /// Applies policy files. `text::check` runs here on the resulting set, because two applies can
@@ -40,7 +40,7 @@ impl MeshState {
         if let Some(expected) = apply.expected.filter(|expected| *expected != current_version) {
             return Err(Rejected::Conflict { now: current_version, expected });
         }
-        self.reject_if_pending()?;
+        self.reject_if_pending(by, apply)?;
         if let Some(name) = duplicate_file_name(&apply.files) {
             return Err(Rejected::Policy(vec![format!("file {name:?} is given twice")]));
         }
@@ -66,6 +66,7 @@ impl MeshState {
             return Ok(Outcome::Policy { revision, version: current_version });
         }
         let entries = self.check_and_index(&files)?;
+        self.check_without_pending(&files)?;
         let before = std::mem::replace(&mut self.policy.files, files);
         self.policy.version = current_version + 1;
         self.store_index(entries);
@@ -82,7 +83,7 @@ impl MeshState {
     }
 
     /// Validates `files`, which are to replace the active ones, and returns their index entries.
-    fn check_and_index(&self, files: &Files) -> Result<IndexEntries, Rejected> {
+    pub(super) fn check_and_index(&self, files: &Files) -> Result<IndexEntries, Rejected> {
         // Below this feature, every server must reject exactly what older servers reject.
         let (problems, entries) = if self.supports(Feature::IncrementalPolicy) {
             let delta = PolicyDelta::new(&self.policy, files);

@@ -123,7 +123,8 @@ pub(super) fn undo_of_pending_operator_version(state: &MeshState) -> Option<(Com
 pub(in crate::api) async fn confirm(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let ConfirmRequest { version, keep } = request.json()?;
     let state = latest_state(request).await?;
-    let version = version.unwrap_or(state.policy.version);
+    let pending = state.policy.trial.as_ref().map(|trial| trial.version);
+    let version = version.or(pending).unwrap_or(state.policy.version);
     let kind = CommandKind::EndTrial1(EndTrial1 { version, keep });
     let applied = propose_version(request, kind).await?;
     let trial = state.policy.trial.as_ref().filter(|_| !keep);

@@ -7,11 +7,14 @@ import { Countdown } from '../../components/Time';
 import { toast } from '../../components/Toast';
 import { links } from '../../lib/links';
 
-/** The banner for a policy version that is rolled back unless someone confirms it. */
-export function PendingChange({ version, until }: { version: number; until: number }) {
+/**
+ * The banner for a policy version that is rolled back unless someone confirms it. That need not be
+ * the newest version, because other teams can apply their files meanwhile.
+ */
+export function PendingChange({ until }: { until: number }) {
   const action = useAction(async (keep: boolean) => {
-    await post('/v1/policy/confirm', { version, keep });
-    toast(`Policy v${version} is ${keep ? 'confirmed' : 'rolled back'}`);
+    await post('/v1/policy/confirm', { keep });
+    toast(`The policy change is ${keep ? 'confirmed' : 'rolled back'}`);
   });
   const buttons = useCan('write_policy') && (
     <>
@@ -26,7 +29,7 @@ export function PendingChange({ version, until }: { version: number; until: numb
   return (
     <>
       <Notice tone="warn" actions={buttons}>
-        <a href={links.version(version)}>Policy v{version}</a> is rolled back automatically in{' '}
+        A <a href={links.history()}>policy change</a> is rolled back automatically in{' '}
         <strong>
           <Countdown at={until} />
         </strong>{' '}

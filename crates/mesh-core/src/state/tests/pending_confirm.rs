@@ -76,6 +76,34 @@ fn pending_version_blocks_other_applies() {
 }
 
 #[test]
+fn another_team_changes_its_own_files_while_a_version_is_pending() {
+    let (web, orders) = (operator(&["web"]), operator(&["orders"]));
+    let orders_file = |more: &str| {
+        let text = format!("[service.orders]\nprotocol = \"http\"\n{more}");
+        files(vec![file("o.toml", &text)], &[])
+    };
+    let mut world = World::new();
+    world.level(crate::feature::FEATURE_LEVEL);
+    world.apply_ok(&web, files(vec![file("a.toml", WEB)], &[]));
+    let subset = format!("{WEB}[service.web.subset.v2]\nmeta = {{ v = \"2\" }}\n");
+    world.apply_ok(&web, with_confirmation(files(vec![file("a.toml", &subset)], &[]), 60_000));
+    let needs_subset = "[[service.orders.route]]\nto = [{ service = \"web\", subset = \"v2\" }]\n";
+    for (by, kind) in [
+        (&web, files(vec![file("b.toml", READERS)], &[])),
+        (&orders, with_confirmation(orders_file(""), 60_000)),
+        (&orders, orders_file(needs_subset)),
+    ] {
+        let reason = rejected(world.apply(by, kind));
+        assert!(matches!(reason, Rejected::OnTrial { version: 2, .. }), "{reason}");
+    }
+    world.apply_ok(&orders, orders_file(""));
+    world.apply_ok(&web, end(2, false));
+    let kept = texts(&world);
+    assert_eq!((kept.len(), kept[0].1.as_str()), (2, WEB));
+    assert_eq!(world.invariant_violation(), None);
+}
+
+#[test]
 fn only_writers_of_changed_services_can_confirm() {
     let mut world = world_with_pending_version();
     for (globs, keep) in [(&["orders"], true), (&["orders"], false)] {
