@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 from harness.cluster import Cluster, instance
 from harness.load import Load
 from harness.processes import LOOPBACK
-from harness.servers import start_python
+from harness.servers import APPS, start_python
 from harness.upstreams import Caller
 
 EXAMPLE = Path(__file__).parents[3] / "examples/pipeline"
@@ -44,8 +45,16 @@ class Pipeline:
             connection.request("PUT", f"/{mode}")
             connection.getresponse().read()
         table = f'[instance.b{build}]\nservice = "orders"\nport = {port}\nmeta.build = "{build}"\n'
+        table += "check = [{ tcp = true }]\n"
         self.processes.write(f"pipeline/builds/{build}.toml", table)
         return table
+
+    def stop(self, build):
+        self.processes.stop(f"canary-{self.ports[build]}")
+
+    def restart(self, build):
+        port = self.ports[build]
+        self.processes.start(f"canary-{port}", sys.executable, APPS / "canary.py", port, port=port)
 
     def start(self, build):
         env = self.processes.env
@@ -131,6 +140,26 @@ def test_pipeline_releases_good_bad_and_superseded_builds_and_goes_back(cluster)
         "5": "rejected",
         "missing": "rejected",
     }
+    past_builds_stand_in(pipeline)
+
+
+def past_builds_stand_in(pipeline):
+    """Status and the exit code of `undo` tell when another build serves than the wanted one."""
+    cluster, processes = pipeline.cluster, pipeline.processes
+
+    def reports(text):
+        processes.wait_until(text, lambda: text in cluster.mesh("status", check=False).stdout)
+
+    pipeline.stop("2")
+    undone = cluster.mesh("rollout", "undo", "orders", "--meta", "build=2", check=False)
+    assert (undone.returncode, pipeline.serving()) == (4, {"1"}), undone.stderr
+    reports("the retired release build-1 gets the traffic of service orders")
+    pipeline.restart("2")
+    processes.wait_until("build 2 serves", lambda: pipeline.serving() == {"2"})
+    cluster.mesh("rollout", "start", "orders", "--meta", "build=4", "--max-wait=1s", check=False)
+    cluster.mesh("rollout", "abort", "orders")
+    pipeline.stop("2")
+    reports("the rejected release build-4 gets the traffic of service orders")
 
 
 def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
@@ -163,3 +192,11 @@ def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
     assert '"33s"' in cluster.mesh("policy", "get", "service.blue").stdout
     change("red", 23, "apply")
     assert "the plan is stale" in run("red", "apply", "red.plan").stderr
+
+    change("blue", 34, "apply", "--confirm", "10m")
+    change("red", 24, "apply")
+    assert run("red", "policy", "rollback", "--yes").returncode == 0
+    assert '"23s"' in cluster.mesh("policy", "get", "service.red").stdout
+    assert run("red", "policy", "confirm").returncode != 0
+    assert run("blue", "policy", "confirm").returncode == 0
+    assert '"34s"' in cluster.mesh("policy", "get", "service.blue").stdout

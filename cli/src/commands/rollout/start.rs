@@ -1,7 +1,7 @@
 //! `mesh rollout start` and `mesh rollout undo`: a whole release in one command.
 
 use std::ffi::OsString;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use mesh_core::api::{PrepareRolloutRequest, RolloutRequest};
@@ -11,7 +11,9 @@ use mesh_core::policy::Meta;
 use mesh_core::rollout::{ReleaseStart, ReleaseState, RolloutAction, RolloutPhase};
 use mesh_net::client::Client;
 
-use super::watch::{EXIT_NEEDS_APPROVAL, EXIT_UNFINISHED, Watch, WatchEnd};
+use super::watch::{
+    EXIT_FAILED_TO_START, EXIT_NEEDS_APPROVAL, EXIT_UNFINISHED, POLL_EVERY, Watch, WatchEnd,
+};
 use super::{capacity, fetch, find, releases, render};
 use crate::context::Context;
 use crate::error::CliError;
@@ -42,7 +44,8 @@ pub(crate) struct StartArgs {
 #[derive(Args)]
 #[command(after_help = "\
 Without --meta, ends a running release, or else returns to the build that served before. The gates \
-do not apply. The build's instances or pools must still be registered, unless COMMAND deploys them.
+do not apply. The build's instances or pools must still be registered, unless COMMAND deploys them. \
+Exits with 4 if the build turns out not to run.
 
 Examples:
   mesh rollout undo orders
@@ -139,6 +142,7 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
                 target.subset
             )));
         }
+        let began_at = Instant::now();
         release.begin(&client, &target.meta).await?;
         let watch = release.watch(context, &client);
         match watch.until(Some(target.meta.clone()), |now| now.canary.instances > 0).await? {
@@ -147,12 +151,43 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
             WatchEnd::TimedOut => return Err(unfinished(&watch)),
         }
         .await?;
+        if target.instances > 0 {
+            confirm_health(&client, service, &target.meta, began_at).await?;
+        }
     } else if let Some(canary) = history.iter().find(|it| it.state == ReleaseState::Canary) {
         release.act(&client, &canary.meta, RolloutAction::Abort).await?;
     }
     let after = fetch(&client, service).await?;
     let line = format!("{}\n{} serves", render::headline(&after), target.subset);
     context.output.line(&after, || Some(line.clone()))
+}
+
+/// Fails if the promoted build with `meta` had already stopped at `began_at`. The mesh takes such a
+/// build for healthy until its checks have failed.
+async fn confirm_health(
+    client: &Client, service: &ServiceName, meta: &Meta, began_at: Instant,
+) -> Result<(), CliError> {
+    /// The default check fails after three probes, five seconds apart.
+    const CHECKS_FAIL_WITHIN: Duration = Duration::from_secs(17);
+    if began_at.elapsed() < CHECKS_FAIL_WITHIN {
+        note("the traffic has moved; waiting for the health checks to confirm the build");
+    }
+    while began_at.elapsed() < CHECKS_FAIL_WITHIN {
+        tokio::time::sleep(POLL_EVERY).await;
+        let status = match fetch(client, service).await {
+            Err(CliError::Unavailable(_)) => continue,
+            status => status?,
+        };
+        let (canary, stable) = (&status.body.canary, &status.body.stable.name);
+        if status.companion.meta == *meta && canary.instances == 0 {
+            let name = &canary.name;
+            note(&format!(
+                "{name} has no healthy instance, so {stable} still serves: start {name}"
+            ));
+            return Err(CliError::Exited(EXIT_FAILED_TO_START));
+        }
+    }
+    Ok(())
 }
 
 fn unfinished(watch: &Watch<'_>) -> CliError {

@@ -15,11 +15,11 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::sanitize;
 
-const POLL_EVERY: Duration = Duration::from_millis(500);
+pub(super) const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How long the servers may be unavailable, as during an election.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
 const BAR_WIDTH: usize = 20;
-const EXIT_FAILED_TO_START: u8 = 4;
+pub(super) const EXIT_FAILED_TO_START: u8 = 4;
 const EXIT_SUPERSEDED: u8 = 5;
 pub(super) const EXIT_NEEDS_APPROVAL: u8 = 6;
 pub(super) const EXIT_UNFINISHED: u8 = 7;

@@ -1,4 +1,5 @@
-//! Finds the releases that were rolled back or have stalled, which nobody may be watching.
+//! Finds the releases that were rolled back, have stalled or serve in another's place, which nobody
+//! may be watching.
 
 use super::ProblemKind;
 use crate::api::TrafficProblem;
@@ -9,8 +10,27 @@ use crate::state::ClusterState;
 
 pub(super) fn problems(state: &ClusterState) -> impl Iterator<Item = TrafficProblem> {
     state.rollouts().values().filter_map(|record| {
-        let problem = problem(state, record)?;
+        let problem = stand_in(state, record).or_else(|| problem(state, record))?;
         Some(TrafficProblem { service: Some(record.spec.service.clone()), ..problem })
+    })
+}
+
+/// Finds an ended rollout whose losing side gets the traffic, because the other side is down.
+fn stand_in(state: &ClusterState, record: &RolloutRecord) -> Option<TrafficProblem> {
+    let (service, from, to) = (&record.spec.service, &record.spec.from, &record.spec.to);
+    let (serving, past, fate) = match record.phase {
+        RolloutPhase::Promoted => (to, from, "retired"),
+        RolloutPhase::RolledBack => (from, to, "rejected"),
+        RolloutPhase::Progressing | RolloutPhase::Paused => return None,
+    };
+    let is_up = |subset| state.usable_instances(service, subset) > 0;
+    (!is_up(serving) && is_up(past)).then(|| {
+        let message = format!(
+            "the {fate} release {past} gets the traffic of service {service}, because {serving} \
+             has no healthy instance"
+        );
+        ProblemKind::PastReleaseServes
+            .problem(message, remedy::start_release(service, serving, past))
     })
 }
 
