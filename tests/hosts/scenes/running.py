@@ -129,6 +129,9 @@ def reload(fleet: Fleet) -> None:
     before = {host: process(fleet, host) for host in AGENTS}
     with fleet.calls_go_on(RATE):
         fleet.sh("app-1", "systemctl reload mesh-agent")
+        # As needrestart does after the update of a library.
+        fleet.sh("app-2", "/etc/needrestart/restart.d/mesh-agent.service")
+        expect(process(fleet, "app-2") != before["app-2"], "needrestart's hook keeps the process")
         # As an upgrade does: the package tells the agent by itself.
         package = next((fleet.home / "next").glob("mesh-agent_*.deb"))
         fleet.lab("push", "app-2", str(package), "/root/mesh-agent.deb")

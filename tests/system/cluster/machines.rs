@@ -118,6 +118,12 @@ fn mesh_outlasts_a_pause_and_a_clock_that_was_months_ahead() {
         (has_rotated && now[0] >= issued[0] + 2 && now[1] >= issued[1] + 2).then_some(())
     });
     heals(&mut mesh, &clock);
+    // The rotation would wait for the future in which it began.
+    let rotation = |mesh: &Mesh| mesh.try_json(&["ca", "status"]).map(|it| it["rotation"].clone());
+    let number = eventually("the CLI works", WAIT, || rotation(&mesh))["number"].to_string();
+    mesh.cli(&["ca", "rotate", "--advance", &number]).good();
+    eventually("the rotation has ended", WAIT, || rotation(&mesh)?.is_null().then_some(()));
+    heals(&mut mesh, &clock);
 
     clock.jump(604_800);
     eventually("the CLI works a week ahead", WAIT, || mesh.try_json(&["ca", "status"]));

@@ -155,6 +155,20 @@ async fn unidentified_sources_cannot_forge_traffic_to_other_hosts() {
     world.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_counts_the_failures_beyond_the_limits() {
+    let world = TestServer::new().await;
+    let node = world.enrol("web-7", &["web"]).await;
+    let failed = FlowKey { verdict: Verdict::Denied, ..flow("web", "/") };
+    let flows = vec![(flow("web", "/").anybody(), sums(30)), (failed.anybody(), sums(10))];
+    let report = FlowReport1 { flows, ..report(1, clock::now()) };
+    send_report(&mut stream(&node.client).await, report).await;
+    let [condition] = &crate::api::limit_conditions(&world.server)[..] else { panic!() };
+    assert!(condition.message.starts_with("40 recent calls exceed"), "{condition:?}");
+    assert!(condition.message.ends_with("10 of them failed or were refused"), "{condition:?}");
+    world.stop().await;
+}
+
 #[tokio::test]
 async fn stopping_during_startup_does_not_count_as_a_crash_of_the_store() {
     let dir = tempfile::tempdir().unwrap();

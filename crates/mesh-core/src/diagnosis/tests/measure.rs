@@ -5,7 +5,8 @@ use super::simulation::{DAY, check_incidents, check_quiet_days};
 #[test]
 #[ignore = "a measurement that takes minutes"]
 fn first_cause_is_right_in_a_thousand_incidents() {
-    check_incidents(1_000);
+    // No rule was refined on these seeds.
+    check_incidents(100_000..101_000);
 }
 
 #[test]

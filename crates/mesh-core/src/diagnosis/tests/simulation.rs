@@ -251,11 +251,11 @@ fn play(seed: u64) -> Score {
 
 #[test]
 fn first_cause_is_right_and_innocents_are_not_named_alone() {
-    check_incidents(105);
+    check_incidents(0..105);
 }
 
-pub(super) fn check_incidents(count: u64) {
-    let scores = Vec::from_iter((0..count).map(play).inspect(|score| {
+pub(super) fn check_incidents(seeds: std::ops::Range<u64>) {
+    let scores = Vec::from_iter(seeds.map(play).inspect(|score| {
         if !score.is_first_right || score.blames_innocent {
             println!("{}", score.account);
         }
