@@ -4,7 +4,7 @@ import json
 
 from fleet import Fleet, eventually, expect
 
-from scenes.container_host import ContainerHost, container_hosts
+from scenes.container_host import ContainerHost, container_hosts, traefik_files
 from scenes.orchestrators import (
     SOURCE,
     USE_PODS_SLICE,
@@ -22,7 +22,7 @@ protocol = "http"
 [service.api]
 protocol = "http"
 [[allow.api]]
-from = ["front"]
+from = ["front", "ingress"]
 """
 KUBECONFIG = "--kubeconfig=/root/.kube/config"
 CONTROLLERS = f"""
@@ -72,6 +72,7 @@ def cluster_ips(fleet: Fleet) -> None:
                 expect(in_pod(kube, "front", direct) == "front", "a pod's address fails")
         denied = in_pod(node, "api", f"wget -qO- {FRONT}/health")
         expect("403" in denied, f"api may call front without a rule: {denied}")
+        ingress_controller(kube)
         kube.is_well()
         start_pod(kube, "plain", {})
         kube.sh("kubectl wait --for=condition=Ready --timeout=120s pod/plain")
@@ -85,6 +86,39 @@ def cluster_ips(fleet: Fleet) -> None:
             for path in ("/etc/mesh/kube.token", "/var/lib/mesh-agent/kubernetes-token")
         )
         expect(given != used, "the node has not renewed its token")
+
+
+def ingress_controller(kube: ContainerHost) -> None:
+    """Traefik serves an Ingress, and calls the pods on the other node through the mesh."""
+    grant = "/etc/mesh/containers.d/kubernetes.toml"
+    kube.write(grant, f'allow_plaintext = ["ingress"]\n{kube.sh(f"cat {grant}")}\n')
+    kube.sh("kubectl create ingress api --rule='/*=api:80'")
+    mounts = list(enumerate((traefik_files() | {"/ca": "/etc/kube/ca.pem"}).items()))
+    provider = "--providers.kubernetesingress"
+    command = ["/traefik", "--entrypoints.web.address=:80", "--global.checknewversion=false"]
+    command += [f"{provider}.endpoint=https://kube:6443", f"{provider}.token=admin"]
+    container = {
+        "name": "ingress",
+        "image": "box",
+        "imagePullPolicy": "Never",
+        "command": [*command, f"{provider}.certauthfilepath=/ca"],
+        # The lab's pods have no service accounts.
+        "env": [{"name": "KUBERNETES_SERVICE_HOST", "value": ""}],
+        "volumeMounts": [{"name": f"v{at}", "mountPath": to} for at, (to, _) in mounts],
+    }
+    start_pod(
+        kube,
+        "ingress",
+        {"mesh.service": "ingress", "mesh.direct_ports": "80"},
+        containers=[container],
+        volumes=[{"name": f"v{at}", "hostPath": {"path": path}} for at, (_, path) in mounts],
+        hostAliases=[{"ip": kube.sh("hostname -I").split()[0], "hostnames": ["kube"]}],
+    )
+    kube.sh("kubectl wait --for=condition=Ready --timeout=120s pod/ingress")
+    address = kube.sh("kubectl get pod ingress -o jsonpath='{.status.podIP}'")
+    ask = f"curl -s -m 10 {address}/cgi-bin/hop"
+    eventually("the controller calls as ingress", 30, lambda: kube.sh(ask) == "ingress")
+    expect({kube.sh(ask) for _ in range(10)} == {"ingress"}, "a pod is unreachable")
 
 
 def start_cluster(kube: ContainerHost, node: ContainerHost) -> None:
