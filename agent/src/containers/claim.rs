@@ -26,6 +26,8 @@ pub(super) struct Claim {
     pub(super) instance: InstanceDefinition,
     /// The upstreams that have an address in the container.
     pub(super) addresses: BTreeMap<SocketAddr, ServiceName>,
+    /// The ports of `direct_ports` that are open only for UDP.
+    pub(super) udp_ports: Vec<u16>,
     /// Whether neighbors may connect to any port.
     pub(super) is_open: bool,
     /// Whether attached neighbors use the mesh also at its open ports.
@@ -75,7 +77,9 @@ impl Claim {
             let all = [upstream.listen.take(), upstream.at.take()].into_iter().flatten();
             addresses.extend(all.map(|address| (address, upstream.service.clone())));
         }
-        let claim = Self { instance, addresses, is_open, is_transparent };
+        let direct = container.labels.get("direct_ports").map_or("", String::as_str);
+        let udp_ports = direct.split(',').filter_map(udp_port).collect();
+        let claim = Self { instance, addresses, udp_ports, is_open, is_transparent };
         match claim.addresses.keys().find(|at| at.ip().is_loopback() && claim.listens_on(at.port()))
         {
             Some(address) => {
@@ -110,6 +114,7 @@ impl Claim {
         file.port == port
             || options.attributes.has_port(port)
             || options.direct_ports.contains(&port)
+            || self.udp_ports.contains(&port)
             || file.metrics.as_ref().is_some_and(|metrics| metrics.port == port)
             || options.checks.values().any(|check| check.port == Some(port))
     }
@@ -124,6 +129,11 @@ pub(super) fn instance_id(container: &Container) -> Result<InstanceId, String> {
 /// Returns the part of the instance's name that other hosts can derive too.
 pub(super) fn instance_stem(container: &Container) -> String {
     plain(&container.name, NAME_CHARS)
+}
+
+/// Parses Docker's notation, such as `514/udp`.
+fn udp_port(item: &str) -> Option<u16> {
+    item.trim().strip_suffix("/udp")?.parse().ok().filter(|port| *port != 0)
 }
 
 fn plain(text: &str, count: usize) -> String {
@@ -144,6 +154,7 @@ fn parse(container: &Container) -> Result<InstanceDefinition, String> {
         return Err("it has mesh labels, but no mesh.service".to_owned());
     }
     keys.extend((!meta.is_empty()).then(|| ("meta".to_owned(), meta.into())));
+    keys.retain(|key, value| key != "direct_ports" || value.as_array() != Some(&Vec::new()));
     // Without a check, it would get requests before it listens.
     if keys.contains_key("port") && !keys.contains_key("check") {
         keys.insert("check".to_owned(), value("check", "tcp")?);
@@ -176,7 +187,10 @@ fn value(key: &str, text: &str) -> Result<Value, String> {
         "ports" | "direct_ports" | "tags" | "upstreams" | "check" | "metrics" if is_toml => {
             inline()?
         }
-        "ports" | "direct_ports" => Vec::from_iter(items().map(number)).into(),
+        "ports" => Vec::from_iter(items().map(number)).into(),
+        "direct_ports" => {
+            Vec::from_iter(items().filter(|item| udp_port(item).is_none()).map(number)).into()
+        }
         "tags" => Vec::from_iter(items()).into(),
         "upstreams" => Vec::from_iter(items().map(upstream)).into(),
         "check" if matches!(text, "tcp" | "grpc") => vec![table(text, true)].into(),

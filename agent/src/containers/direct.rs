@@ -78,7 +78,7 @@ impl<'a> DirectClients<'a> {
         let DirectCount { from, port, is_udp, .. } = known.max_by_key(|it| it.count)?;
         let client = self.attached(*from);
         let fix = match client {
-            _ if *is_udp => remedy::open_container_port(port),
+            _ if *is_udp => remedy::open_container_port(format!("{port}/udp")),
             Some(_) if !self.claim.carries(*port) => remedy::declare_container_port(port),
             Some(_) => remedy::watch_services(),
             None => remedy::admit_container_client(port),
@@ -106,7 +106,10 @@ impl<'a> DirectClients<'a> {
     }
 
     fn is_refused(&self, count: &DirectCount) -> bool {
-        !self.claim.is_open && !self.claim.instance.options.direct_ports.contains(&count.port)
+        let Claim { instance, udp_ports, is_open, .. } = &self.claim;
+        !(*is_open
+            || instance.options.direct_ports.contains(&count.port)
+            || count.is_udp && udp_ports.contains(&count.port))
     }
 
     fn attached(&self, address: IpAddr) -> Option<&'a ListedContainer> {
@@ -131,7 +134,7 @@ mod tests {
         let element = json!({ "elem": { "val": key, "counter": { "packets": count } } });
         let output = json!({ "nftables": [{ "set": { "elem": [element] } }] });
         let listed = |last: u8| {
-            let container = container(&[("port", "80"), ("direct_ports", "81")]);
+            let container = container(&[("port", "80"), ("direct_ports", "81,83/udp")]);
             let mut listed = ListedContainer::new(last.to_string(), container, true);
             listed.attachment = Ok(Attachment::Listeners(1));
             listed.interfaces = vec![[10, 0, 0, last].into()];
@@ -146,9 +149,11 @@ mod tests {
         for (from, protocol, port, count, want) in [
             ("10.0.0.9", "tcp", 80, 3, Some("give that client the label")),
             ("10.0.0.2", "tcp", 82, 3, Some("add 82 to the label mesh.port")),
-            ("10.0.0.2", "udp", 80, 3, Some("add 80 to the label mesh.direct_ports")),
+            ("10.0.0.2", "udp", 80, 3, Some("add 80/udp to the label mesh.direct_ports")),
             ("10.0.0.2", "tcp", 80, 3, None),
             ("10.0.0.9", "tcp", 81, 3, None),
+            ("10.0.0.9", "udp", 83, 3, None),
+            ("10.0.0.9", "tcp", 83, 3, Some("give that client the label")),
             ("10.0.0.9", "tcp", 80, 2, None),
             ("192.0.2.9", "tcp", 80, 3, None),
         ] {

@@ -134,6 +134,14 @@ impl Running {
         own.0 == other.0 && all.split(',').any(|it| it.split(':').next() == Some(other.1))
     }
 
+    /// Returns its published ports, and its UDP ports.
+    fn direct_ports(&self) -> Vec<String> {
+        let is_tcp = |port: &&u16| self.ports.contains(port) || !self.udp_ports.contains(port);
+        let both = BTreeSet::from_iter(self.published.iter().filter(is_tcp));
+        let udp = self.udp_ports.iter().filter(|port| !both.contains(port));
+        both.iter().map(ToString::to_string).chain(udp.map(|port| format!("{port}/udp"))).collect()
+    }
+
     /// Its ports stay open, so that services can join one at a time. The main port is a
     /// `called` one.
     fn proposed_labels(&self, service: &ServiceName, called: Option<u16>) -> Map<String, Value> {
@@ -145,7 +153,7 @@ impl Running {
             ("service", service.to_string()),
             ("port", list(main.iter().collect())),
             ("ports", list(self.ports.iter().filter(|port| Some(**port) != main).collect())),
-            ("direct_ports", list(self.published.iter().chain(&self.udp_ports).collect())),
+            ("direct_ports", self.direct_ports().join(",")),
             ("plaintext", "permissive".to_owned()),
             ("transparent", if_serving("true")),
         ];
@@ -245,7 +253,7 @@ mod tests {
         let shop: Value = serde_norway::from_str(&files["compose.shop.yaml"]).unwrap();
         let labels = &shop["services"]["db"]["labels"];
         assert_eq!([&labels["mesh.port"], &labels["mesh.ports"]], ["5432", "80"]);
-        assert_eq!(labels["mesh.direct_ports"], "8125");
+        assert_eq!(labels["mesh.direct_ports"], "8125/udp");
         assert_eq!(shop["services"]["My_App"]["labels"]["mesh.service"], "my-app");
     }
 }

@@ -99,6 +99,7 @@ pub(super) fn mark(purpose: SocketPurpose) -> u32 {
         + match purpose {
             SocketPurpose::App => 1,
             SocketPurpose::Probe => 2,
+            SocketPurpose::Neighbor4 | SocketPurpose::Neighbor6 => 4,
             _ => 3,
         }
 }
@@ -150,7 +151,7 @@ impl ContainerRules<'_> {
         // With new sockets, the entries that lead to the old ones no longer match.
         let zone = self.ports.first().map_or(1, |ports| ports.dns);
         let raw = "type filter hook output priority -300; policy accept;";
-        let inside = [SocketPurpose::App, SocketPurpose::Probe].map(mark);
+        let inside = [SocketPurpose::App, SocketPurpose::Probe, SocketPurpose::Neighbor4].map(mark);
         let chains = [
             chain("names", self.agent.zones.iter().flat_map(|name| zone_rules(name, zone))),
             chain("queries", [raw, "udp dport 53 jump names"]),
@@ -167,6 +168,7 @@ impl ContainerRules<'_> {
                 ],
             ),
             chain("hold", self.hold()),
+            neighbor_replies(),
             chain("inbound", self.inbound()),
         ];
         let sets = [4, 6].map(|version| {
@@ -193,7 +195,13 @@ impl ContainerRules<'_> {
     }
 
     fn outbound(&self) -> Vec<String> {
-        let own = [SocketPurpose::App, SocketPurpose::Probe, SocketPurpose::Outside4].map(mark);
+        let own = [
+            SocketPurpose::App,
+            SocketPurpose::Probe,
+            SocketPurpose::Outside4,
+            SocketPurpose::Neighbor4,
+        ]
+        .map(mark);
         let mut lines = vec![
             "type nat hook output priority -110; policy accept;".to_owned(),
             format!("{NOT_SYN} return"),
@@ -277,9 +285,27 @@ impl ContainerRules<'_> {
             let ports = set(direct.iter().filter_map(|port| Ports::one(*port)));
             lines.push(format!("meta l4proto {{ tcp, udp }} th dport {ports} accept"));
         }
+        if !self.claim.udp_ports.is_empty() {
+            lines.push(format!("udp dport {} accept", set(&self.claim.udp_ports)));
+        }
         lines.extend(rejections());
         lines
     }
+}
+
+/// Returns the chains that lead an application's replies back to a socket of the agent that has a
+/// neighbor's address. A reply is addressed to the container itself until it has passed loopback,
+/// so no routing rule is needed.
+fn neighbor_replies() -> String {
+    let mark = mark(SocketPurpose::Neighbor4);
+    let rules = |hook: &str, value: fn(&str) -> String| {
+        let rule = |ip| format!("ct mark {mark} ct direction reply {ip} daddr set {}", value(ip));
+        [format!("{hook} priority -150; policy accept;"), rule("ip"), rule("ip6")]
+    };
+    let divert = rules("type route hook output", |ip| format!("{ip} saddr"));
+    let divert = divert.into_iter().chain([format!("meta mark {mark} ct mark set {mark}")]);
+    let restore = rules("type filter hook prerouting", |ip| format!("ct original {ip} saddr"));
+    chain("divert", divert) + &chain("restore", restore)
 }
 
 /// Returns the script for the host's table, with which root's connections to `pods` prove their origin.

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
+use mesh_http::message::Fields;
 use mesh_net::local_app::probe_port_with;
 use mesh_sys::fd_pass::recv_fds;
 use serde::de::DeserializeOwned;
@@ -35,6 +36,51 @@ pub enum SocketPurpose {
     Outside4,
     /// The same for IPv6.
     Outside6,
+    /// It reaches the application from a neighbor's IPv4 address, and cannot leave the container.
+    Neighbor4,
+    /// The same for IPv6.
+    Neighbor6,
+}
+
+/// The two addresses of a call from one container to another, which the application sees too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NeighborPath {
+    pub(crate) client: IpAddr,
+    pub(crate) dialed: IpAddr,
+}
+
+impl NeighborPath {
+    /// The field that carries it to the callee's side.
+    pub(crate) const FIELD: &str = "x-mesh-neighbor";
+
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
+        let (client, dialed) = str::from_utf8(value).ok()?.split_once(' ')?;
+        Some(Self { client: client.parse().ok()?, dialed: dialed.parse().ok()? })
+    }
+
+    pub(crate) fn add_to(self, fields: &mut Fields) {
+        fields.set(Self::FIELD, format!("{} {}", self.client, self.dialed).as_bytes());
+    }
+
+    /// Connects to `port` in the container `key`. The caller must apply a timeout.
+    pub(crate) async fn connect(self, key: &str, port: u16) -> io::Result<TcpStream> {
+        let stream =
+            mesh_http::dial_with(self.socket(key).await?, (self.dialed, port).into()).await?;
+        stream.set_nodelay(true).map(|()| stream)
+    }
+
+    /// Like `connect`, without the application seeing a connection.
+    pub(crate) async fn probe(self, key: &str, port: u16) -> io::Result<()> {
+        half_open(self.socket(key).await?, (self.dialed, port).into()).await
+    }
+
+    async fn socket(self, key: &str) -> io::Result<OwnedFd> {
+        let purpose =
+            if self.dialed.is_ipv4() { SocketPurpose::Neighbor4 } else { SocketPurpose::Neighbor6 };
+        let (socket, _) = open(key, purpose).await?;
+        rustix::net::bind(&socket, &SocketAddr::new(self.client, 0))?;
+        Ok(socket)
+    }
 }
 
 #[derive(Serialize)]

@@ -71,6 +71,7 @@ use crate::body::ProxyBody;
 use crate::connection::cut::Cut;
 use crate::connection::peer::Peer;
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
+use crate::container_sockets::NeighborPath;
 use crate::error::{AuthFailure, RequestError};
 use crate::http::headers::Annotations;
 use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
@@ -110,6 +111,7 @@ pub(crate) struct AppSendParams<'a> {
     settings: &'a ServiceConfig,
     /// The id of the client connection that the request is bound to.
     connection_id: Option<u128>,
+    neighbor: Option<NeighborPath>,
     single_use: bool,
     usage: Option<&'a MeteredRequest>,
 }
@@ -298,7 +300,10 @@ impl Worker {
                 };
                 let InboundContext { peer, target, .. } = *params.context;
                 let dialed = DialTarget { instance, address, port: target.port };
-                let dialer = self.app_dialer(dialed, Some(peer), params.settings)?;
+                let mut dialer = self.app_dialer(dialed, Some(peer), params.settings)?;
+                // No other host may choose the address that the application sees.
+                let is_local = peer.address.is_none() && target.instance == instance.id.as_str();
+                dialer.neighbor = params.neighbor.filter(|_| is_local);
                 registration.close.set_port(dialer.counted_port);
                 dialer
             }

@@ -72,6 +72,7 @@ use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
 use crate::connection::peer::short_name;
 use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::container_sockets::NeighborPath;
 use crate::error::RequestError;
 use crate::shares::LocalCaller;
 use crate::state::members::HostPath;
@@ -134,20 +135,20 @@ pub(crate) struct HttpTarget {
     mode: TargetMode,
     port: u16,
     path: Option<Box<HostPath>>,
-    is_neighbor: bool,
+    neighbor: Option<Box<NeighborPath>>,
 }
 
 impl HttpTarget {
     pub(crate) fn by_host() -> Self {
-        Self { mode: TargetMode::ByHost, port: 0, path: None, is_neighbor: false }
+        Self { mode: TargetMode::ByHost, port: 0, path: None, neighbor: None }
     }
 }
 
 impl From<Destination> for HttpTarget {
-    fn from(Destination { service, instance, path, port, is_neighbor, .. }: Destination) -> Self {
+    fn from(Destination { service, instance, path, port, neighbor, .. }: Destination) -> Self {
         let path = path.map(Box::new);
         let mode = instance.map_or(TargetMode::Fixed(service), TargetMode::Instance);
-        Self { mode, port, path, is_neighbor }
+        Self { mode, port, path, neighbor: neighbor.map(Box::new) }
     }
 }
 
@@ -371,6 +372,7 @@ pub(crate) struct LocalConnection {
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     path: Option<Box<HostPath>>,
+    neighbor: Option<Box<NeighborPath>>,
     redirect: Option<Box<RedirectWatch>>,
     binding: Binding,
     /// The share of a local caller.
@@ -396,7 +398,7 @@ impl LocalConnection {
             (TargetMode::Instance(instance), Some(path)) => {
                 RedirectWatch::start(&worker, calling_service(&source), instance, path.dialed)
             }
-            (TargetMode::Instance(instance), None) if target.is_neighbor => {
+            (TargetMode::Instance(instance), None) if target.neighbor.is_some() => {
                 Some(RedirectWatch::of_neighbor(&worker, instance))
             }
             _ => None,
@@ -407,6 +409,7 @@ impl LocalConnection {
             target_mode: target.mode,
             port: target.port,
             path: target.path,
+            neighbor: target.neighbor,
             redirect,
             binding: Binding::default(),
             account: None,
@@ -416,7 +419,7 @@ impl LocalConnection {
 
     /// Returns whether `target`, which the client has dialed, is reached whatever its health.
     fn is_pinned(&self, target: &instance::InstanceTarget) -> bool {
-        target.is_pinned(&self.worker, self.path.as_deref().copied(), self.redirect.is_some())
+        target.is_pinned(&self.worker, self.path.as_deref().copied(), self.neighbor.is_some())
     }
 
     /// Serves a request whose destination `site` chooses.

@@ -57,6 +57,7 @@ def compose(fleet: Fleet) -> None:
         health(host)
         unhealthy(host)
         senders(host)
+        addresses(host)
         managed_file(host)
         shutdown(other)
 
@@ -223,7 +224,38 @@ def senders(host: ContainerHost) -> None:
         expect(not sent, f"connect succeeded for {sent} at a closed port")
         host.sh("systemctl reload mesh-agent; docker exec -d sink sh /out/receive")
         eventually("the receiver is back", 30, lambda line=turn: send(line) and line in received())
+    host.sh("systemd-run -q docker stop -t 300 sink")
+    eventually("it is drained", 30, lambda: "draining" in host.sh("mesh service show sick-tcp"))
+    expect(send("last"), "a container that still listens refuses a connection")
+    eventually("a stopping container gets the line", 30, lambda: "last" in received())
     host.sh("docker rm -f sink")
+
+
+def addresses(host: ContainerHost) -> None:
+    """The application sees the caller's address, and is reached only at the dialed one."""
+
+    def networks_of(name: str) -> dict:
+        return json.loads(host.sh(f"docker inspect {name}"))[0]["NetworkSettings"]["Networks"]
+
+    host.sh("docker network connect late shop-app-1")
+    caller = networks_of("shop-app-1")
+    page = "#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n%s' \"$REMOTE_ADDR\"\n"
+    host.write("/srv/peer/cgi-bin/peer", page)
+    host.sh("chmod +x /srv/peer/cgi-bin/peer")
+    serve = "httpd -p 127.0.0.1:8081 -h /srv; exec httpd -f -p 8080 -h /srv"
+    for service in ("sick-tcp", "sick-http"):
+        labels = f"-l mesh.service={service} -l mesh.port=8080 -l mesh.ports=8081 -v /srv/peer:/srv"
+        host.sh(f"docker run -d --name peer {labels} --network shop_default box sh -c '{serve}'")
+        host.sh("docker network connect --ip6 fd00:5::8 late peer")
+        own = f"[::ffff:{caller['shop_default']['IPAddress']}]"
+        address = networks_of("peer")["shop_default"]["IPAddress"]
+        gets(host, "shop-app-1", f"{address}:8080/cgi-bin/peer", own)
+        own = f"[{caller['late']['GlobalIPv6Address']}]"
+        gets(host, "shop-app-1", "http://[fd00:5::8]:8080/cgi-bin/peer", own)
+        hidden = get(host, "shop-app-1", f"{address}:8081/cgi-bin/peer")
+        expect("refused" in hidden, f"a listener on loopback is reached: {hidden}")
+        host.sh("docker rm -f peer")
+    host.sh("docker network disconnect late shop-app-1")
 
 
 def managed_file(host: ContainerHost) -> None:

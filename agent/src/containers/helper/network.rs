@@ -79,7 +79,12 @@ impl Network {
     /// Returns a new TCP socket, and the container's own address.
     pub(super) fn socket(&self, purpose: SocketPurpose) -> Result<(OwnedFd, Ipv4Addr), String> {
         self.inside(|| {
-            let socket = marked_socket(purpose, purpose == SocketPurpose::Outside6)?;
+            let is_ipv6 = matches!(purpose, SocketPurpose::Outside6 | SocketPurpose::Neighbor6);
+            let socket = marked_socket(purpose, is_ipv6)?;
+            if matches!(purpose, SocketPurpose::Neighbor4 | SocketPurpose::Neighbor6) {
+                // The option also applies to IPv6.
+                socket2::SockRef::from(&socket).set_ip_transparent_v4(true)?;
+            }
             Ok((socket, own_address().unwrap_or(UNCONNECTED_ADDRESS)))
         })
     }

@@ -14,6 +14,7 @@ use mesh_http::Interim;
 use mesh_http::message::{Fields, Response, alias_of, is_hop_by_hop, name};
 use mesh_telemetry::trace::TraceId;
 
+use crate::container_sockets::NeighborPath;
 use crate::error::{ERROR_HEADER, RULE_HEADER};
 
 /// Carries the caller's identity to the application. Only the proxy sets it.
@@ -93,6 +94,8 @@ pub(crate) struct Annotations {
     pub(crate) is_retry: bool,
     /// Whether it has the `MEMBER` header.
     pub(crate) is_for_member: bool,
+    /// The value of the field of a `NeighborPath`.
+    pub(crate) neighbor: Option<Box<NeighborPath>>,
     /// Whether it has the `USER_REQUIRED` header.
     pub(crate) requires_user: bool,
     /// The value of the `ORIGINAL_TARGET` header, if the caller is a trusted proxy.
@@ -171,6 +174,8 @@ pub(crate) fn to_app(
             annotations.connection = connection_id(value);
         } else if name == REQUEST_ID.as_bytes() {
             annotations.request = connection_id(value);
+        } else if name == NeighborPath::FIELD.as_bytes() {
+            annotations.neighbor = NeighborPath::parse(value).map(Box::new);
         } else if name == SECRET.as_bytes() {
             annotations.secret_headers.push(value.to_vec());
         } else if name == ORIGINAL_TARGET.as_bytes()

@@ -149,7 +149,8 @@ impl<'a> AdmissionChecks<'a> {
             annotations.connection.or_else(|| single_use.then(|| self.worker.ids.unique()));
         let (context, settings) = (self.context, self.settings);
         let usage = usage.map(|usage| &*usage.request);
-        AppSendParams { context, settings, connection_id, single_use, usage }
+        let neighbor = annotations.neighbor.as_deref().copied();
+        AppSendParams { context, settings, connection_id, neighbor, single_use, usage }
     }
 
     /// Turns `error` into a response. If another endpoint may take the request, refunds what it was

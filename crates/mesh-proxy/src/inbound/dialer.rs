@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use crate::attest::Callers;
 use crate::connection::peer::VerifiedPeer;
+use crate::container_sockets::NeighborPath;
 use crate::error::RequestError;
 use crate::state::members::{SourceRoute, is_listening};
 use crate::state::model::ServiceConfig;
@@ -52,6 +53,8 @@ pub(crate) struct AppDialer {
     pub(super) source_port: SourcePort,
     /// Whether the caller has dialed an address of this host, which does not reach loopback.
     pub(super) is_by_address: bool,
+    /// Set if another container on this host has dialed the application's container.
+    pub(super) neighbor: Option<NeighborPath>,
     /// Whether the instance's own file says `transparent`. A listener on loopback alone then means
     /// that the application has withdrawn from the network.
     is_on_network: bool,
@@ -78,6 +81,7 @@ impl AppDialer {
             source: None,
             source_port: SourcePort::default(),
             is_by_address: false,
+            neighbor: None,
             is_on_network: false,
             counted_port,
         }
@@ -88,7 +92,9 @@ impl AppDialer {
     pub(crate) fn pool_address(&self) -> SocketAddr {
         match (self.route.as_deref(), &self.source) {
             (Some(AppRoute::Socket(path)), _) => pool_address(&format!("{path:?}")),
-            (Some(AppRoute::Container(key)), _) => pool_address(&format!("{key} {}", self.address)),
+            (Some(AppRoute::Container(key)), _) => {
+                pool_address(&format!("{key} {} {:?}", self.address, self.neighbor))
+            }
             (None, source) => source.as_ref().map_or(self.address, |source| source.pool_address),
         }
     }
@@ -122,7 +128,7 @@ impl AppDialer {
                 None => (self.address, self.source) = (source.key.0, None),
             }
         }
-        let Self { address, route, source, source_port, .. } = self;
+        let Self { address, route, source, source_port, neighbor, .. } = self;
         if route.is_none() && source.is_none() {
             let stream = http1::connect(address).await?;
             if published_port::has_forwarder_accepted(address) {
@@ -135,9 +141,10 @@ impl AppDialer {
         let connecting = async {
             match (route.as_deref(), &source) {
                 (Some(AppRoute::Socket(path)), _) => connect_unix(path).await,
-                (Some(AppRoute::Container(key)), _) => {
-                    container_sockets::connect(key, address.port()).await
-                }
+                (Some(AppRoute::Container(key)), _) => match neighbor {
+                    Some(path) => path.connect(key, address.port()).await,
+                    None => container_sockets::connect(key, address.port()).await,
+                },
                 (None, Some(route)) => {
                     let call = CarriedCall::inbound(route.source, address);
                     let note = |is_connected| {
@@ -166,7 +173,12 @@ impl AppDialer {
         match self.route.as_deref() {
             Some(AppRoute::Socket(_)) => self.clone().connect().await.is_ok(),
             Some(AppRoute::Container(key)) => {
-                let probe = container_sockets::probe(key, self.address.port());
+                let probe = async {
+                    match self.neighbor {
+                        Some(path) => path.probe(key, self.address.port()).await,
+                        None => container_sockets::probe(key, self.address.port()).await,
+                    }
+                };
                 // A listener whose backlog is full does not answer.
                 !matches!(timeout(CONNECT_TIMEOUT, probe).await, Ok(Err(_)))
             }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::dialer::DialTarget;
 use super::target::dialed_instance;
 use crate::connection::peer::VerifiedPeer;
+use crate::container_sockets::NeighborPath;
 use crate::worker::Worker;
 
 /// How long the response to a waiting probe is held back while the port is closed. Only agents of
@@ -32,7 +33,8 @@ impl Worker {
     /// Returns whether a connection of `peer` to `target` would find its port open. With `waits`,
     /// returns `false` only after `PROBE_WAIT`, so that the caller learns of a restart at once.
     pub(crate) async fn is_member_listening(
-        &self, peer: Option<&VerifiedPeer>, (service, target): (&ServiceName, &Target), waits: bool,
+        &self, peer: Option<&VerifiedPeer>,
+        (service, target, neighbor): (&ServiceName, &Target, Option<NeighborPath>), waits: bool,
     ) -> bool {
         let deadline = Instant::now() + PROBE_WAIT;
         loop {
@@ -52,7 +54,8 @@ impl Worker {
                 return true;
             }
             let dialed = DialTarget { instance, address: instance.address, port: target.port };
-            let Ok(dialer) = self.app_dialer(dialed, peer, settings) else { return false };
+            let Ok(mut dialer) = self.app_dialer(dialed, peer, settings) else { return false };
+            dialer.neighbor = neighbor;
             let is_open = dialer.is_open(&self.shared.callers).await;
             if is_open || !waits || Instant::now() >= deadline || self.shared.closing.is_cancelled()
             {

@@ -118,6 +118,8 @@ impl InboundConnection<'_> {
         let mut dialer = self.worker.app_dialer(dialed, Some(self.peer), settings)?;
         self.registration.close.set_port(dialer.counted_port);
         (dialer.source_port, dialer.is_by_address) = (hints.source_port, hints.is_for_member);
+        dialer.neighbor =
+            hints.neighbor.filter(|_| self.target.instance == dialed.instance.id.as_str());
         let app = connect(dialer, settings.proxy_protocol.then_some(self.peer)).await;
         app.map(AppConnection::Plain)
             .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
@@ -152,7 +154,7 @@ impl Worker {
         }
         if let Some(waits) = fields.get(headers::PROBE).map(|value| value == b"wait") {
             let is_open = tokio::select! {
-                is_open = Box::pin(self.is_member_listening(Some(peer), (service, &target), waits)) => is_open,
+                is_open = Box::pin(self.is_member_listening(Some(peer), (service, &target, None), waits)) => is_open,
                 _ = incoming.responder.cancelled() => return,
             };
             return incoming.responder.reset(if is_open { Code::DONE } else { Code::UNAVAILABLE });

@@ -112,20 +112,21 @@ async fn open(
     container: Arc<dyn ContainerCaller>, redirected: Arc<TransparentShared>,
 ) -> ServeFuture {
     let done = || ServeFuture(Box::pin(std::future::ready(())));
-    let (Some(destination), service) = (original_destination(&stream), container.service()) else {
+    let (Some(destination), Ok(client)) = (original_destination(&stream), stream.peer_addr())
+    else {
         return done();
     };
+    let service = container.service();
     worker.wait_for_certificate(|| worker.is_hosting(&*container)).await;
     let caller = Caller::Service(service.clone());
-    let client_port = stream.peer_addr().map_or(0, |client| client.port());
-    let choice = match container.resolve_for(destination, client_port) {
+    let choice = match container.resolve_for(destination, client.port()) {
         Some(LocalAddress::Upstream(service)) => Some(NeighborChoice::Mesh(service.into())),
         Some(LocalAddress::Instance(target)) => {
             let service = target.service.clone().into();
             Some(NeighborChoice::Mesh(Destination { instance: Some(target), ..service }))
         }
         Some(LocalAddress::Neighbors(all)) => {
-            let first = neighbor::choose(&worker, &all).await;
+            let first = neighbor::choose(&worker, &all, client.ip()).await;
             first.or(Some(NeighborChoice::Outside(destination)))
         }
         Some(LocalAddress::ByHost) => None,

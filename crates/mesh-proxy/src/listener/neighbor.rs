@@ -3,7 +3,7 @@
 //! An address means one instance, as it does without the mesh. Only the catalog vouches that an
 //! instance is there, so a connection to any other container is passed through.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, EndpointState};
 use tokio::time::timeout;
 
+use crate::container_sockets::NeighborPath;
 use crate::outbound::Destination;
 use crate::state::members::InstanceTarget;
 use crate::state::model::ProxyConfig;
@@ -67,8 +68,10 @@ pub(crate) enum NeighborChoice {
     Outside(SocketAddr),
 }
 
-/// Returns the first of `candidates` that can take a connection, or else the first of all.
-pub(crate) async fn choose(worker: &Worker, candidates: &[Neighbor]) -> Option<NeighborChoice> {
+/// Returns the first of `candidates` that can take a connection of `client`, or else the first of all.
+pub(crate) async fn choose(
+    worker: &Worker, candidates: &[Neighbor], client: IpAddr,
+) -> Option<NeighborChoice> {
     let (store, first) = (&worker.shared.config, candidates.first()?);
     let mut changed = store.changed();
     let is_usable = |config: &ProxyConfig, neighbor: &Neighbor| match &neighbor.member {
@@ -98,7 +101,7 @@ pub(crate) async fn choose(worker: &Worker, candidates: &[Neighbor]) -> Option<N
         }
     };
     let chosen = timeout(CATALOG_LAG, usable).await.ok().flatten().unwrap_or(first);
-    Some(store.read(|config| destination(config, chosen, store.is_unregistered())))
+    Some(store.read(|config| destination(config, chosen, client, store.is_unregistered())))
 }
 
 /// Returns whether waiting for `neighbor` is useless, or other instances can take its requests.
@@ -115,7 +118,9 @@ fn is_settled(config: &ProxyConfig, neighbor: &Neighbor) -> bool {
 
 /// Other instances serve the HTTP requests of one that cannot, but never its TCP connections. While
 /// the servers cannot be told of a new container, callers only know the one that it replaces.
-fn destination(config: &ProxyConfig, neighbor: &Neighbor, is_unregistered: bool) -> NeighborChoice {
+fn destination(
+    config: &ProxyConfig, neighbor: &Neighbor, client: IpAddr, is_unregistered: bool,
+) -> NeighborChoice {
     let Some(member @ Member { service, port, .. }) = &neighbor.member else {
         return NeighborChoice::Outside(neighbor.address);
     };
@@ -131,5 +136,6 @@ fn destination(config: &ProxyConfig, neighbor: &Neighbor, is_unregistered: bool)
         None => return NeighborChoice::Outside(neighbor.address),
     };
     let service = service.clone().into();
-    NeighborChoice::Mesh(Destination { instance, port: *port, is_neighbor: true, ..service })
+    let path = NeighborPath { client, dialed: neighbor.address.ip() };
+    NeighborChoice::Mesh(Destination { instance, port: *port, neighbor: Some(path), ..service })
 }

@@ -90,7 +90,9 @@ async fn decide(worker: &Worker, caller: &dyn ContainerCaller, held: Handshake) 
     let started_at = Instant::now();
     loop {
         let choice = match caller.resolve_for(held.server, held.client.port()) {
-            Some(LocalAddress::Neighbors(all)) => neighbor::choose(worker, &all).await,
+            Some(LocalAddress::Neighbors(all)) => {
+                neighbor::choose(worker, &all, held.client.ip()).await
+            }
             Some(_) => return HelperRequest::Accept(held),
             None => None,
         };

@@ -162,7 +162,9 @@ async fn is_open(
     let (service, snapshot) = (&to.service, worker.load());
     let target = Target { instance: member.instance.to_string(), port: to.port };
     if snapshot.is_local(service, member) && to.path.is_none() {
-        return Some(worker.is_member_listening(None, (service, &target), false).await);
+        return Some(
+            worker.is_member_listening(None, (service, &target, to.neighbor), false).await,
+        );
     }
     // A peer accepts only services, and tells any of them whether an exported port is open.
     let identities = &worker.shared.identities;

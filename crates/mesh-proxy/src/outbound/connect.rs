@@ -95,13 +95,17 @@ impl TcpRouteDecision {
     ) -> Self {
         let Destination { service, instance, path, port, .. } = destination.clone();
         let is_for_member = instance.as_ref().is_some_and(|target| {
-            target.is_pinned(worker, path, destination.is_neighbor)
+            target.is_pinned(worker, path, destination.neighbor.is_some())
                 || worker.shared.config.read_service(&service, |it| destination.is_member_port(it))
         });
         let least = if is_for_member { MEMBER_CONNECT_TIMEOUT } else { Duration::ZERO };
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms).max(least);
         Self {
-            hints: DialHints { is_for_member, ..DialHints::default() },
+            hints: DialHints {
+                is_for_member,
+                neighbor: destination.neighbor,
+                ..DialHints::default()
+            },
             port,
             snapshot,
             routes,

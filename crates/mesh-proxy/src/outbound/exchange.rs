@@ -183,6 +183,7 @@ impl<'a, 's> Exchange<'a, 's> {
             && local.is_pinned(target)
         {
             fields.set(headers::MEMBER, b"1");
+            local.neighbor.iter().for_each(|path| path.add_to(fields));
         }
         let bound = binding.mark(fields, &worker.ids);
         if let Some(site) = &site {

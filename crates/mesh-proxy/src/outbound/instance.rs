@@ -14,6 +14,7 @@ use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints, ServiceRout
 use tokio::net::TcpStream;
 
 use super::{CallerIdentity, ServeFuture, serve_target};
+use crate::container_sockets::NeighborPath;
 use crate::shares::LocalCaller;
 use crate::state::members::HostPath;
 pub use crate::state::members::InstanceTarget;
@@ -41,8 +42,8 @@ pub(crate) struct Destination {
     pub(crate) source_port: SourcePort,
     /// Whether an intercepted client has begun to send HTTP/1 requests to that host.
     pub(crate) is_plain_http: bool,
-    /// Whether a container has dialed `instance` at its address, which ends with the instance.
-    pub(crate) is_neighbor: bool,
+    /// Set if a container has dialed `instance` at its address, which ends with the instance.
+    pub(crate) neighbor: Option<NeighborPath>,
 }
 
 impl From<ServiceName> for Destination {
@@ -56,7 +57,7 @@ impl From<ServiceName> for Destination {
             address: None,
             source_port: SourcePort::default(),
             is_plain_http: false,
-            is_neighbor: false,
+            neighbor: None,
         }
     }
 }
@@ -170,21 +171,19 @@ impl InstanceTarget {
         &self, worker: &Worker, path: Option<HostPath>, is_neighbor: bool,
     ) -> bool {
         path.is_some()
-            || worker.shared.config.read(|config| {
-                config.service(&self.service).clustered
-                    || is_neighbor && self.is_last_resort(config)
-            })
+            || is_neighbor
+            || worker.shared.config.read(|config| config.service(&self.service).clustered)
     }
 
-    /// Returns whether the instance is unhealthy, and no other can take a neighbor's calls to it.
+    /// Returns whether the instance is unhealthy or stopping, and no other can take a neighbor's calls.
     /// Without the mesh, a container's address works whatever its platform says about its health.
     pub(crate) fn is_last_resort(&self, config: &ProxyConfig) -> bool {
-        let is_critical = |one: &Endpoint| {
-            (&one.node, &one.instance, one.state)
-                == (&self.node, &self.instance, EndpointState::Critical)
+        let is_unusable = |one: &Endpoint| {
+            (&one.node, &one.instance) == (&self.node, &self.instance)
+                && matches!(one.state, EndpointState::Critical | EndpointState::Draining)
         };
         let all = || config.endpoints_of(&self.service);
-        all().any(is_critical)
+        all().any(is_unusable)
             && !(config.is_http(&self.service) && all().any(|other| other.state.usable()))
     }
 }

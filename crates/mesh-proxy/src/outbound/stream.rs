@@ -75,8 +75,7 @@ pub(super) async fn serve(
 ) {
     // Unless the relay finishes, the caller gets a reset.
     caller.abort();
-    let again =
-        destination.0.is_neighbor.then(|| Box::new((source.clone(), destination.0.clone())));
+    let again = destination.0.neighbor.map(|_| Box::new((source.clone(), destination.0.clone())));
     let end = &mut caller;
     let has_left = move || has_closed(end);
     // Boxed, so that this state is freed once relaying starts.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use mesh_http::message::Fields;
 
+use crate::container_sockets::NeighborPath;
 use crate::state::source_port::SourcePort;
 
 const MEMBER: &str = crate::http::headers::MEMBER;
@@ -22,6 +23,8 @@ pub(crate) struct DialHints {
     pub(crate) is_http: bool,
     /// The address of an external service that it has dialed. It only chooses among the allowed ones.
     pub(crate) address: Option<SocketAddr>,
+    /// Set if a container has dialed another. It counts only within one host, and is never sent.
+    pub(crate) neighbor: Option<NeighborPath>,
 }
 
 impl DialHints {
@@ -33,6 +36,7 @@ impl DialHints {
             source_port: SourcePort { is_privileged: fields.contains(PRIVILEGED), exact },
             is_http: fields.contains(HTTP),
             address: text(ADDRESS).and_then(|address| address.parse().ok()),
+            neighbor: None,
         }
     }
 
