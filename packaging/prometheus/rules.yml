@@ -226,7 +226,7 @@ groups:
           description: "It serves its cached configuration until its certificates expire. On the host, run: mesh doctor"
           runbook_url: docs/how-to/troubleshooting.md#meshagentstale
       - alert: MeshReleaseFailed
-        expr: max by (kind) (meshd_traffic_problems{kind=~"rollout_rolled_back|rollout_stalled|past_release_serves"}) > 0
+        expr: max by (kind) (meshd_traffic_problems{kind=~"rollout_rolled_back|rollout_stalled|serving_release_down"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:

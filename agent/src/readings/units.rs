@@ -70,7 +70,9 @@ impl ServiceState {
         let has_started = !self.invocation.is_empty() && self.invocation != before.invocation;
         let auto_restarts =
             self.auto_restarts.checked_sub(before.auto_restarts).unwrap_or(self.auto_restarts);
-        readings.restarts = if has_started { auto_restarts.max(1) } else { 0 };
+        // The slot of a pool is a unit that has never run, and its first start is no restart.
+        let has_run = u32::from(!before.invocation.is_empty());
+        readings.restarts = if has_started { auto_restarts.max(has_run) } else { 0 };
         // A run that had ended before this interval is restarted without another crash.
         let earlier_crashes = u32::from(before.result != "success" && has_started);
         let is_new_end = has_started || before.result != self.result;

@@ -122,8 +122,8 @@ pub enum ProblemKind {
     RolloutRolledBack,
     /// A rollout's step is an hour overdue.
     RolloutStalled,
-    /// A rejected or retired release gets the traffic, because the serving one is down.
-    PastReleaseServes,
+    /// A rejected, retired or unproven release gets the traffic, because the serving one is down.
+    ServingReleaseDown,
     /// The load needs more instances than `max` or the slots allow.
     PoolAtMax,
     /// A quota that a service's callers share is nearly or fully used.
@@ -180,7 +180,7 @@ impl ProblemKind {
         Self::MemberDown,
         Self::RolloutRolledBack,
         Self::RolloutStalled,
-        Self::PastReleaseServes,
+        Self::ServingReleaseDown,
         Self::PoolAtMax,
         Self::QuotaNearlyUsed,
         Self::LedgerFilling,
@@ -219,7 +219,7 @@ impl ProblemKind {
             Self::TrafficStopped => "traffic_stopped",
             Self::RolloutRolledBack => "rollout_rolled_back",
             Self::RolloutStalled => "rollout_stalled",
-            Self::PastReleaseServes => "past_release_serves",
+            Self::ServingReleaseDown => "serving_release_down",
             Self::PoolAtMax => "pool_at_max",
             Self::QuotaNearlyUsed => "quota_nearly_used",
             Self::LedgerFilling => "ledger_filling",
@@ -271,7 +271,7 @@ impl ProblemKind {
             | Self::MeteringFailing
             | Self::RolloutRolledBack
             | Self::RolloutStalled
-            | Self::PastReleaseServes
+            | Self::ServingReleaseDown
             | Self::PoolAtMax
             | Self::QuotaNearlyUsed
             | Self::LedgerFilling

@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 from harness.cluster import Cluster, instance
 from harness.load import Load
 from harness.processes import LOOPBACK
-from harness.servers import APPS, start_python
+from harness.servers import start_python
 from harness.upstreams import Caller
 
 EXAMPLE = Path(__file__).parents[3] / "examples/pipeline"
@@ -51,10 +50,6 @@ class Pipeline:
 
     def stop(self, build):
         self.processes.stop(f"canary-{self.ports[build]}")
-
-    def restart(self, build):
-        port = self.ports[build]
-        self.processes.start(f"canary-{port}", sys.executable, APPS / "canary.py", port, port=port)
 
     def start(self, build):
         env = self.processes.env
@@ -119,7 +114,9 @@ def test_pipeline_releases_good_bad_and_superseded_builds_and_goes_back(cluster)
         cluster.mesh("wait")
         assert pipeline.serving() == {"2"}
         refused = cluster.mesh("rollout", "undo", "orders", "--meta", "build=3", check=False)
-        assert "has served before" in refused.stderr
+        assert "build-3 is rejected, so it needs the gates" in refused.stderr
+        failed = ("rollout", "undo", "orders", "--meta", "build=1", "--", "false")
+        assert "false has failed" in cluster.mesh(*failed, check=False).stderr
         cluster.mesh("rollout", "undo", "orders", "--meta", "build=1")
         cluster.mesh("wait")
         assert pipeline.serving() == {"1"}
@@ -154,11 +151,13 @@ def past_builds_stand_in(pipeline):
     undone = cluster.mesh("rollout", "undo", "orders", "--meta", "build=2", check=False)
     assert (undone.returncode, pipeline.serving()) == (4, {"1"}), undone.stderr
     reports("the retired release build-1 gets the traffic of service orders")
-    pipeline.restart("2")
-    processes.wait_until("build 2 serves", lambda: pipeline.serving() == {"2"})
+    with Load(pipeline.caller.ports["orders"], 50) as load:
+        pipeline.finish(pipeline.start("missing"), 1)
+    assert set(load.statuses) == {200}
     cluster.mesh("rollout", "start", "orders", "--meta", "build=4", "--max-wait=1s", check=False)
-    cluster.mesh("rollout", "abort", "orders")
-    pipeline.stop("2")
+    pipeline.stop("1")
+    reports("the unproven release build-4 gets the traffic of service orders")
+    assert cluster.mesh("rollout", "undo", "orders", check=False).returncode == 4
     reports("the rejected release build-4 gets the traffic of service orders")
 
 

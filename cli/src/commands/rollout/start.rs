@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mesh_core::api::{PrepareRolloutRequest, RolloutRequest};
+use mesh_core::api::{PrepareRolloutRequest, RolloutRequest, RolloutStatus};
 use mesh_core::api_routes::route;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::Meta;
 use mesh_core::rollout::{ReleaseStart, ReleaseState, RolloutAction, RolloutPhase};
 use mesh_net::client::Client;
@@ -19,6 +19,10 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::time::parse_duration;
+
+/// A build that has stopped counts as healthy until its checks have failed. By default, that takes
+/// three probes, five seconds apart.
+const CHECKS_FAIL_WITHIN: Duration = Duration::from_secs(17);
 
 /// Release a build step by step, and wait for the result
 #[derive(Args)]
@@ -71,7 +75,7 @@ struct ReleaseArgs {
     /// Reason, for the audit log
     #[arg(long, short)]
     message: Option<String>,
-    /// Command that deploys the build; it runs once the traffic is kept on the stable version
+    /// Command that deploys the build, such as a playbook
     #[arg(last = true, value_name = "COMMAND")]
     deploy: Vec<OsString>,
 }
@@ -79,6 +83,14 @@ struct ReleaseArgs {
 #[derive(Debug, thiserror::Error)]
 #[error("expected a key and a value, such as build=43")]
 struct InvalidPair;
+
+#[derive(Debug, thiserror::Error)]
+enum DeployError {
+    #[error("{0} has failed ({1})")]
+    Failed(String, std::process::ExitStatus),
+    #[error("{0} cannot be run: {1}")]
+    NotRun(String, std::io::Error),
+}
 
 fn parse_pair(text: &str) -> Result<(String, String), InvalidPair> {
     let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
@@ -90,6 +102,7 @@ pub(crate) async fn start(context: &Context) -> Result<(), CliError> {
     let Some(StartArgs { release }) = context.added_args()? else { return Ok(()) };
     let (client, meta) = (context.client()?, release.meta()?);
     release.begin(&client, &meta).await?;
+    release.deploy_or_abort(&client, &meta).await?;
     let watch = release.watch(context, &client);
     match watch.until(Some(meta), |status| status.needs_approval).await? {
         WatchEnd::Promoted => Ok(()),
@@ -116,9 +129,15 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
         other => [ReleaseState::Serving, ReleaseState::Retired].contains(&other),
     };
     let Some(target) = target.filter(|known| is_kept(known.state)) else {
+        let found = match target {
+            Some(known) => {
+                format!("{} is {}, so it needs the gates", known.subset, known.state.as_str())
+            }
+            None => format!("no such build of {service} has served before"),
+        };
         return Err(CliError::Refused(format!(
-            "no such build of {service} has served before: `mesh rollout history {service}` lists \
-             the builds, and `mesh rollout start` releases another"
+            "{found}: `mesh rollout history {service}` lists the builds, and `mesh rollout start` \
+             releases one"
         )));
     };
     if wanted.is_empty() && status.phase == RolloutPhase::RolledBack {
@@ -134,15 +153,22 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
             status.canary.name
         )));
     }
-    if target.state != ReleaseState::Serving {
+    if target.state != ReleaseState::Serving && target.instances == 0 && release.deploy.is_empty() {
         let has_pools = client.scale_detail(service).await.is_ok_and(|it| !it.subsets.is_empty());
-        if target.instances == 0 && release.deploy.is_empty() && !has_pools {
+        if !has_pools {
             return Err(CliError::Refused(format!(
                 "{} has no instance any more: give the command that deploys it after --",
                 target.subset
             )));
         }
-        let began_at = Instant::now();
+    }
+    // The build gets no further traffic yet, so a deploy that fails changes nothing.
+    release.run_deploy().await.map_err(|error| CliError::Refused(error.to_string()))?;
+    let mut watched_until = Instant::now();
+    if target.state != ReleaseState::Serving {
+        if target.instances > 0 {
+            watched_until += CHECKS_FAIL_WITHIN;
+        }
         release.begin(&client, &target.meta).await?;
         let watch = release.watch(context, &client);
         match watch.until(Some(target.meta.clone()), |now| now.canary.instances > 0).await? {
@@ -151,43 +177,40 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
             WatchEnd::TimedOut => return Err(unfinished(&watch)),
         }
         .await?;
-        if target.instances > 0 {
-            confirm_health(&client, service, &target.meta, began_at).await?;
-        }
     } else if let Some(canary) = history.iter().find(|it| it.state == ReleaseState::Canary) {
         release.act(&client, &canary.meta, RolloutAction::Abort).await?;
     }
+    confirm_health(&client, service, &target.subset, watched_until).await?;
     let after = fetch(&client, service).await?;
     let line = format!("{}\n{} serves", render::headline(&after), target.subset);
     context.output.line(&after, || Some(line.clone()))
 }
 
-/// Fails if the promoted build with `meta` had already stopped at `began_at`. The mesh takes such a
-/// build for healthy until its checks have failed.
+/// Fails if `build` has no healthy instance, now or before `deadline`.
 async fn confirm_health(
-    client: &Client, service: &ServiceName, meta: &Meta, began_at: Instant,
+    client: &Client, service: &ServiceName, build: &SubsetName, deadline: Instant,
 ) -> Result<(), CliError> {
-    /// The default check fails after three probes, five seconds apart.
-    const CHECKS_FAIL_WITHIN: Duration = Duration::from_secs(17);
-    if began_at.elapsed() < CHECKS_FAIL_WITHIN {
+    if Instant::now() < deadline {
         note("the traffic has moved; waiting for the health checks to confirm the build");
     }
-    while began_at.elapsed() < CHECKS_FAIL_WITHIN {
-        tokio::time::sleep(POLL_EVERY).await;
-        let status = match fetch(client, service).await {
-            Err(CliError::Unavailable(_)) => continue,
-            status => status?,
-        };
-        let (canary, stable) = (&status.body.canary, &status.body.stable.name);
-        if status.companion.meta == *meta && canary.instances == 0 {
-            let name = &canary.name;
-            note(&format!(
-                "{name} has no healthy instance, so {stable} still serves: start {name}"
-            ));
-            return Err(CliError::Exited(EXIT_FAILED_TO_START));
+    loop {
+        match fetch(client, service).await {
+            Err(CliError::Unavailable(_)) if Instant::now() < deadline => {}
+            status => {
+                let RolloutStatus { stable, canary, .. } = status?.body;
+                if [stable, canary].iter().any(|side| side.name == *build && side.instances == 0) {
+                    note(&format!(
+                        "{build} has no healthy instance, and serves only once you start it"
+                    ));
+                    return Err(CliError::Exited(EXIT_FAILED_TO_START));
+                }
+            }
         }
+        if Instant::now() >= deadline {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_EVERY).await;
     }
-    Ok(())
 }
 
 fn unfinished(watch: &Watch<'_>) -> CliError {
@@ -208,19 +231,28 @@ impl ReleaseArgs {
         Watch { context, client, service: &self.service, limit: self.max_wait }
     }
 
-    /// Starts the release of `meta`, and runs the command that deploys it.
     async fn begin(&self, client: &Client, meta: &Meta) -> Result<(), CliError> {
         let message = self.message.clone().unwrap_or_default();
         let start = ReleaseStart::new(self.service.clone(), meta.clone(), message);
-        client.route::<route::StartRelease>().send(&start).await?;
+        Ok(client.route::<route::StartRelease>().send(&start).await.map(drop)?)
+    }
+
+    async fn run_deploy(&self) -> Result<(), DeployError> {
         let [program, arguments @ ..] = &*self.deploy else { return Ok(()) };
         // Standard output stays what `--output json` promises.
         let mut command = tokio::process::Command::new(program);
-        let failure = match command.args(arguments).stdout(std::io::stderr()).status().await {
-            Ok(status) if status.success() => return Ok(()),
-            Ok(status) => format!("{} has failed ({status})", program.display()),
-            Err(error) => format!("{} cannot be run: {error}", program.display()),
-        };
+        let name = program.display().to_string();
+        match command.args(arguments).stdout(std::io::stderr()).status().await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(DeployError::Failed(name, status)),
+            Err(error) => Err(DeployError::NotRun(name, error)),
+        }
+    }
+
+    /// Deploys the build of `meta`, and rolls its release back if that fails.
+    async fn deploy_or_abort(&self, client: &Client, meta: &Meta) -> Result<(), CliError> {
+        let Err(failure) = self.run_deploy().await else { return Ok(()) };
+        let failure = failure.to_string();
         let status = find(client, &self.service).await?;
         if status.is_some_and(|it| it.companion.meta == *meta && !it.body.phase.is_final()) {
             let (service, action) = (self.service.clone(), RolloutAction::Abort);

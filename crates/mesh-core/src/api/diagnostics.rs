@@ -27,7 +27,7 @@ pub struct TrafficProblem {
     /// `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring`,
     /// `site_order_failing`, `metering_failing`, `cluster_unsupported`, `host_outage`,
     /// `host_warning`, `missing_user_source`, `member_down`, `member_lost`, `rollout_rolled_back`,
-    /// `rollout_stalled`, `past_release_serves`, `pool_at_max`, `quota_nearly_used`,
+    /// `rollout_stalled`, `serving_release_down`, `pool_at_max`, `quota_nearly_used`,
     /// `ledger_filling`, `elevated_errors`, `slow_responses`, `traffic_surge` or `traffic_stopped`.
     /// Later releases may add kinds.
     pub kind: String,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::causes::Observed;
 use crate::api::Event;
 use crate::audit::{AuditEntry, AuditScope};
+use crate::catalog::WAKE_KEY;
 use crate::evidence::FactKind;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
@@ -142,7 +143,10 @@ impl Changes {
                 (Some(from), Some(to), _) if from != to => {
                     add(service, Risk::Release, format!("went from version {from} to {to}"));
                 }
-                (.., Some(before)) if before.meta != *meta && *meta != "nothing" => {
+                // A pool that has scaled to zero replaces its last instance, which is no release.
+                (.., Some(before))
+                    if before.meta != *meta && *meta != "nothing" && !meta.contains(WAKE_KEY) =>
+                {
                     add(service, Risk::Release, format!("was registered with {meta}"));
                 }
                 (.., Some(before)) if before.id == *id => {

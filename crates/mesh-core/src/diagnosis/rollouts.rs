@@ -3,6 +3,7 @@
 
 use super::ProblemKind;
 use crate::api::TrafficProblem;
+use crate::policy::Percent;
 use crate::remedy;
 use crate::rollout::history::selects;
 use crate::rollout::{RolloutPhase, RolloutRecord};
@@ -15,13 +16,14 @@ pub(super) fn problems(state: &ClusterState) -> impl Iterator<Item = TrafficProb
     })
 }
 
-/// Finds an ended rollout whose losing side gets the traffic, because the other side is down.
+/// Finds a rollout whose one side gets all traffic only because the other side is down.
 fn stand_in(state: &ClusterState, record: &RolloutRecord) -> Option<TrafficProblem> {
     let (service, from, to) = (&record.spec.service, &record.spec.from, &record.spec.to);
     let (serving, past, fate) = match record.phase {
         RolloutPhase::Promoted => (to, from, "retired"),
         RolloutPhase::RolledBack => (from, to, "rejected"),
-        RolloutPhase::Progressing | RolloutPhase::Paused => return None,
+        _ if record.step == 0 || record.share() == Percent::ALL => return None,
+        RolloutPhase::Progressing | RolloutPhase::Paused => (from, to, "unproven"),
     };
     let is_up = |subset| state.usable_instances(service, subset) > 0;
     (!is_up(serving) && is_up(past)).then(|| {
@@ -29,7 +31,7 @@ fn stand_in(state: &ClusterState, record: &RolloutRecord) -> Option<TrafficProbl
             "the {fate} release {past} gets the traffic of service {service}, because {serving} \
              has no healthy instance"
         );
-        ProblemKind::PastReleaseServes
+        ProblemKind::ServingReleaseDown
             .problem(message, remedy::start_release(service, serving, past))
     })
 }

@@ -11,6 +11,7 @@ use imbl::OrdMap;
 use super::audit_format::{entry_body, list};
 use super::table::{Applied, Context, Table};
 use super::{ChangeVisitor, ClusterState, StateExtensions};
+use crate::catalog::{Health, Liveness};
 use crate::command::Rejected;
 use crate::limits::META_BYTES_MAX;
 use crate::name::{ServiceName, SubsetName};
@@ -109,7 +110,7 @@ impl ClusterState {
     fn serving_meta(&self, service: &ServiceName, new: &Meta) -> Result<Meta, Rejected> {
         let refuse = |text: String| Err(Rejected::Rollout(text));
         let serving = match self.rollouts().get(service) {
-            Some(record) => self.serving_side(record).1,
+            Some(record) => self.carrying_meta(record, new)?,
             None => self.first_serving_meta(service, new)?,
         };
         if serving == *new {
@@ -128,6 +129,39 @@ impl ClusterState {
             ));
         }
         Ok(serving)
+    }
+
+    /// Returns the metadata of the serving side of `record`, unless that is down and the retired
+    /// side gets its traffic. A build outside the next release gets none, so the release of `new`
+    /// is refused if that would cut off an unproven build before `new` can take over.
+    fn carrying_meta(&self, record: &RolloutRecord, new: &Meta) -> Result<Meta, Rejected> {
+        let Rollout { service, from, to, .. } = &record.spec;
+        let (serving, serving_meta) = self.serving_side(record);
+        let other = if serving == to { from } else { to };
+        let other_meta = self.meta_of(service, other);
+        let is_up = |meta: &Meta| self.has_healthy_instance(service, meta);
+        let is_replaced = !is_up(&serving_meta) && is_up(&other_meta) && other_meta != *new;
+        if is_replaced && record.phase == RolloutPhase::Promoted {
+            return Ok(other_meta);
+        }
+        if is_replaced && !is_up(new) {
+            return Err(Rejected::Rollout(format!(
+                "{other} gets all traffic of {service}, because {serving} has no healthy instance, \
+                 and a new release would cut it off: first start {serving} or the new build, or \
+                 stop {other}"
+            )));
+        }
+        Ok(serving_meta)
+    }
+
+    fn has_healthy_instance(&self, service: &ServiceName, meta: &Meta) -> bool {
+        self.instances(service).any(|instance| {
+            let (spec, host) = (&instance.spec, self.nodes.get(&instance.node));
+            selects(meta, spec)
+                && (!spec.is_client_only() || spec.wakes_on_request())
+                && spec.health == Health::Passing
+                && host.is_some_and(|host| host.liveness != Liveness::Gone)
+        })
     }
 
     /// Returns the values that all instances other than those of `new` have for its keys.

@@ -54,20 +54,42 @@ pub(super) fn fall_back(
     tried: &[&Endpoint], outcome: Outcome,
 ) -> bool {
     let is_unsent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-    let canary = candidates.subset.filter(|subset| is_unsent && Some(*subset) != routed);
-    let canaries = worker.shared.config.canaries();
-    let Some((stable, is_judged)) = canary.and_then(|it| canaries.stable(candidates.endpoints, it))
+    let Some((stable, is_judged)) = stable_of(worker, candidates, routed).filter(|_| is_unsent)
     else {
         return false;
     };
-    let other = PickParams { subset: Some(stable), ..*candidates };
-    let is_turned = (is_judged || worker.pick(candidates, tried).is_none())
-        && worker.pick(&other, &[]).is_some();
+    let is_turned = is_judged || worker.pick(candidates, tried).is_none();
     if is_turned {
-        worker.shared.resilience.metrics.retried(&other.endpoints.service, outcome);
-        *candidates = other;
+        worker.shared.resilience.metrics.retried(&stable.endpoints.service, outcome);
+        *candidates = stable;
     }
     is_turned
+}
+
+/// Turns the `candidates` of a retry that policy allows to the stable subset, if all of a canary
+/// that is being judged has been `tried`. Without the rollout, the retry would go there too.
+#[cold]
+pub(super) fn retry_on_stable(
+    worker: &Worker, candidates: &mut PickParams<'_>, routed: Option<&SubsetName>,
+    tried: &[&Endpoint],
+) {
+    if let Some((stable, true)) = stable_of(worker, candidates, routed)
+        && worker.pick(candidates, tried).is_none()
+    {
+        *candidates = stable;
+    }
+}
+
+/// Returns the usable stable subset of the rollout that has chosen its canary as `candidates`, and
+/// whether that rollout is being judged.
+fn stable_of<'a>(
+    worker: &Worker, candidates: &PickParams<'a>, routed: Option<&SubsetName>,
+) -> Option<(PickParams<'a>, bool)> {
+    let canary = candidates.subset.filter(|subset| Some(*subset) != routed)?;
+    let (subset, is_judged) =
+        worker.shared.config.canaries().stable(candidates.endpoints, canary)?;
+    let stable = PickParams { subset: Some(subset), ..*candidates };
+    worker.pick(&stable, &[]).is_some().then_some((stable, is_judged))
 }
 
 /// Counts a request as its caller saw it. The mesh's own denials are failures here, because they

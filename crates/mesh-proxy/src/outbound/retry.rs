@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::CallerIdentity;
 use super::attempt::{AttemptDeadline, FailedAttempt, outcome_of};
 use super::attempt_log::{AttemptLog, AttemptedEndpoint};
-use super::canary::fall_back;
+use super::canary::{fall_back, retry_on_stable};
 use super::routing::RouteDecision;
 use crate::body::{ProxyBody, Replay};
 use crate::error::RequestError;
@@ -329,6 +329,7 @@ impl<'a> OutboundRequest<'a> {
                 Some(pause) => sleep(pause).await,
                 None => break,
             }
+            retry_on_stable(self.worker, &mut candidates, routed, &tried);
         }
         let result =
             retryable_response.ok_or_else(|| last_error.unwrap_or_else(|| self.no_endpoint()));

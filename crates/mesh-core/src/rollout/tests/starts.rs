@@ -98,6 +98,26 @@ fn only_the_builds_of_the_current_release_are_usable() {
 }
 
 #[test]
+fn start_never_cuts_off_the_build_that_gets_the_traffic() {
+    // Build 2 is down, and build 1 stands in for it.
+    let mut state = mesh(TABLE, &[&[("build", "1")]]);
+    assert_eq!(start(&mut state, admin(), ("build", "2")), None);
+    act(&mut state, PromoteFull);
+    assert_eq!(start(&mut state, admin(), ("build", "3")), None);
+    assert_eq!(record(&state).spec.from.as_str(), "build-1");
+
+    // Build 1 is down, and the rejected build 2 stands in for it.
+    let mut state = mesh(TABLE, &[&[("build", "1")], &[("build", "2")]]);
+    assert_eq!(start(&mut state, admin(), ("build", "2")), None);
+    act(&mut state, Abort);
+    let gone = crate::testing::sync("a", Vec::new(), &["i0"]);
+    assert!(apply(&mut state, crate::testing::agent("a"), gone));
+    let error = start(&mut state, admin(), ("build", "3")).unwrap();
+    assert!(error.contains("build-2 gets all traffic of orders"), "{error}");
+    assert_eq!(start(&mut state, admin(), ("build", "2")), None);
+}
+
+#[test]
 fn start_that_would_strand_or_mix_instances_is_refused() {
     let (one, two) = (&[("build", "1")][..], &[("build", "2")][..]);
     for (policy, instances, by, expected) in [
