@@ -34,7 +34,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    do_POST = do_GET
+    do_POST = do_TRACE = do_GET
 
     def stream(self):
         self.send_header("Content-Type", "text/event-stream")

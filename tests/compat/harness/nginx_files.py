@@ -33,6 +33,7 @@ ONLY_IN_LOCATIONS = [
     'proxy_set_header Host $host; proxy_set_header X-Key "";',
     "proxy_set_header X-Tier silver;",
     "add_header X-Site one always;",
+    "if ($http_x_tier) {{ add_header X-Site two always; return 204; }}",
 ]
 RESPONSES = ["return 404;", "return 403;", "return 200 fixed;", "return 302 /x;"]
 
@@ -109,4 +110,5 @@ def request(rng):
     headers["User-Agent"] = rng.choice(["good"] * 4 + ["a Bad bot"])
     body = rng.choice([None, None, None, b"abc", b"abcdefg", [b"a", b"bc"], [b"abc", b"defg"]])
     client = f"127.0.0.{rng.choice([1, 2, 2, 3])}"
-    return Request("POST" if body else "GET", target, client, headers, body, is_plain)
+    method = "POST" if body else rng.choice(["GET"] * 19 + ["TRACE"])
+    return Request(method, target, client, headers, body, is_plain)

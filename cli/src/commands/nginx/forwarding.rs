@@ -183,8 +183,13 @@ impl Forwarder<'_> {
         }
     }
 
-    /// Translates `add_header`.
+    /// Translates `add_header`, and the `default_type` of a fixed response.
     pub(super) fn add_headers(&mut self, route: &mut Route, scope: &Scope<'_>) {
+        if let Some(default) = scope.get("default_type")
+            && route.keys["respond"]["body"].is_string()
+        {
+            route.keys["respond"]["headers"]["content-type"] = default.arg(0).into();
+        }
         for header in scope.all(&["add_header"]) {
             let (name, value) = (header.arg(0).to_lowercase(), header.arg(1));
             if value.contains('$') || Field::new(&name, value).is_err() {

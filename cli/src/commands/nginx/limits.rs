@@ -25,6 +25,11 @@ impl Limits {
     ) -> Result<(), Gap> {
         let is_enforced = !scope.has("limit_req_dry_run", "on");
         for limit in scope.all(&["limit_req"]).into_iter().filter(|_| is_enforced) {
+            if scope.get("auth_basic").is_some_and(|realm| realm.arg(0) != "off") {
+                let why =
+                    "no limit of the service sees wrong passwords: set the site's client_rate";
+                return Err(Gap::new(limit, why));
+            }
             let (zone, mut keys) = keys_of(limit, scope)?;
             let is_taken = |name: &str| {
                 let known = self.0.get(&(service.to_owned(), name.to_owned()));
@@ -38,7 +43,8 @@ impl Limits {
             keys["http"] = json!([{ "header": { &header: { "present": true } } }]);
             route.keys["headers"]["request"]["set"][header] = "1".into();
             self.0.insert((service.to_owned(), name), keys);
-            notes.differs(limit, "each host of the service counts alone, with 429 and no queue");
+            notes
+                .differs(limit, "each service, host and burst counts alone, with 429 and no queue");
         }
         Ok(())
     }

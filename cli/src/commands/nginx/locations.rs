@@ -225,7 +225,12 @@ impl<'a> Location<'a> {
                 continue;
             };
             if route.keys["rewrite"].is_null() {
-                forwarder.add_headers(&mut route, &self.scope);
+                if self.access.password.is_some()
+                    && route.keys["respond"]["status"].as_u64().is_some_and(|status| status < 400)
+                {
+                    return Err(Gap::new(directive, "the gateway asks for the password first"));
+                }
+                forwarder.add_headers(&mut route, &self.scope.inside(&directive.block));
                 routes.push(route.checked(directive)?);
             } else {
                 routes.push(self.serve(route, forwarder)?);

@@ -22,7 +22,7 @@ pub(super) fn translate(
         ("rewrite", _) => rewrite(directive, base, paths).ok_or_else(|| {
             gap("only a redirect, or `break` in a location of a prefix, is known")
         })?,
-        (_, [.., last]) if last.name == "return" => {
+        (_, [inner @ .., last]) if last.name == "return" && inner.iter().all(is_harmless) => {
             let words = condition(directive);
             let narrowed = match holds_without_tls(&words) {
                 // A site has only one scheme, so the condition holds always or never.
@@ -37,15 +37,18 @@ pub(super) fn translate(
             };
             respond(last, &narrowed).ok_or_else(|| gap("its `return` has other variables"))?
         }
-        (_, inner)
-            if inner.iter().all(|one| ["set", "add_header", "expires"].contains(&&*one.name)) =>
-        {
+        (_, inner) if inner.iter().all(is_harmless) => {
             notes.differs(directive, "it is left out");
             return Ok(None);
         }
         _ => return Err(gap("only an `if` that ends in `return` is known")),
     };
     Ok(Some(route))
+}
+
+/// Returns whether a `directive` in an `if` leaves the request's fate alone.
+fn is_harmless(directive: &Directive) -> bool {
+    ["set", "add_header", "expires", "access_log"].contains(&&*directive.name)
 }
 
 fn respond(directive: &Directive, base: &Route) -> Option<Route> {

@@ -5,7 +5,7 @@ use super::notes::{Gap, Notes};
 
 /// Other modules read these.
 const TRANSLATED: &str = "add_header alias allow auth_basic auth_basic_user_file \
-    client_max_body_size deny fastcgi_pass gzip if internal limit_except limit_req limit_req_zone \
+    client_max_body_size default_type deny fastcgi_pass gzip if internal limit_except limit_req limit_req_zone \
     listen location proxy_buffering proxy_cookie_path proxy_hide_header proxy_pass \
     proxy_read_timeout proxy_redirect proxy_request_buffering proxy_set_header return rewrite root \
     satisfy scgi_pass server server_name ssl ssl_certificate ssl_certificate_key \
@@ -14,7 +14,7 @@ const TRANSLATED: &str = "add_header alias allow auth_basic auth_basic_user_file
 /// These tune nginx, or its files and FastCGI, which stay with nginx. A final `_` begins a family.
 const TUNING: &str = "access_log aio autoindex autoindex_ chunked_transfer_encoding \
     client_body_buffer_size client_body_temp_path client_body_timeout client_header_buffer_size \
-    client_header_timeout default_type directio error_log etag fastcgi_ gzip_ http2 http2_ \
+    client_header_timeout directio error_log etag fastcgi_ gzip_ http2 http2_ \
     ignore_invalid_headers index keepalive_ large_client_header_buffers lingering_ log_ map map_ \
     open_file_ output_buffers proxy_buffer_size proxy_buffers proxy_busy_buffers_size \
     proxy_connect_timeout proxy_headers_hash_ proxy_http_version proxy_max_temp_file_size \

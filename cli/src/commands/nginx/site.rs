@@ -110,8 +110,10 @@ impl Import<'_> {
             gaps.extend(hosts.gaps);
         }
         keys["client_headers"] = json!(forwarder.client_headers);
-        routes.splice(0..0, everything.guard(gaps, &mut self.notes));
         routes.extend(routes.is_empty().then(|| everything.responding(404)));
+        let trace = Route::new(server, json!({ "methods": ["TRACE"] })).responding(405);
+        let trace = Route { comment: "nginx refuses TRACE".to_owned(), ..trace };
+        routes.splice(0..0, everything.guard(gaps, &mut self.notes).into_iter().chain([trace]));
         let routes = String::from_iter(routes.iter().map(|route| route.print(&name)));
         Some(format!("{}{routes}\n", table(&format!("site.{name}"), &keys)))
     }
@@ -205,7 +207,7 @@ fn own_routes(
         let translated = rewrites::translate(directive, everything, &paths, forwarder);
         let Some(route) = translated.transpose() else { continue };
         let route = route.and_then(|mut route| {
-            forwarder.add_headers(&mut route, scope);
+            forwarder.add_headers(&mut route, &scope.inside(&directive.block));
             match route.keys["rewrite"].is_null() {
                 true => route.checked(directive),
                 false => Err(Gap::new(directive, "no route is chosen after a rewrite")),

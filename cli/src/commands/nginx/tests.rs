@@ -57,6 +57,8 @@ fn whatever_might_refuse_a_request_closes_its_location() {
         "if ($http_x_ip) { return 403; } proxy_set_header X-IP $remote_addr;",
         "auth_basic $realm; auth_basic_user_file users;",
         "limit_req zone=elsewhere;",
+        "auth_basic a; auth_basic_user_file users; if ($request_method = OPTIONS) { return 204; }",
+        "if ($http_a) { rewrite ^ /b last; return 204; }",
     ] {
         let (policy, notes) =
             import(&format!("location /a/ {{ {directive} proxy_pass http://app; }}"));
@@ -68,6 +70,15 @@ fn whatever_might_refuse_a_request_closes_its_location() {
     let (policy, _) =
         import("location ~ /a(?<!b) { deny all; } location / { proxy_pass http://app; }");
     assert!(policy.contains("{ path_prefix = \"/\" }\nrespond = { status = 503 }"), "{policy}");
+}
+
+#[test]
+fn limit_on_passwords_is_reported() {
+    let text = "limit_req_zone $remote_addr zone=a:1m rate=1r/m; server { server_name a.test; \
+                location / { limit_req zone=a; auth_basic a; auth_basic_user_file users; \
+                proxy_pass http://app; } }";
+    let (_, notes) = site::translate(&read(text).unwrap(), &"edge".parse().unwrap());
+    assert!(notes.refused.first().unwrap().contains("wrong passwords"));
 }
 
 #[test]
@@ -137,6 +148,11 @@ fn common_directives_have_their_keys() {
         (
             "location / { proxy_pass http://a; proxy_set_header X-User $b; }",
             "remove = [\"x-user\"]",
+        ),
+        ("default_type a/b; return 200 c;", "content-type = \"a/b\""),
+        (
+            "location / { if ($request_method = OPTIONS) { add_header X-A b; return 204; } }",
+            "add = { x-a = \"b\" }",
         ),
         ("location /a { return 200 \"]\\n[site.b]\"; }", "body = "),
     ] {
