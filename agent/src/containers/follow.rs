@@ -3,6 +3,7 @@
 //! While the helper cannot be reached, the last list stays.
 
 mod cluster;
+mod ended;
 mod instances;
 mod redirects;
 mod starting;
@@ -15,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ended::Ended;
 use mesh_core::api::Condition;
 use mesh_core::catalog::ContainerPlatform;
 use mesh_core::hostfile::InstanceDefinition;
@@ -219,11 +221,14 @@ impl Containers {
         mut served: Served, deps: &FollowerDeps,
     ) {
         let (mut unattached_since, mut starting) = (BTreeMap::new(), Starting::default());
+        let mut ended = Ended::default();
         loop {
             let (mut listing, known) =
                 (listings.borrow_and_update().clone(), pods.borrow_and_update().clone());
             let has_waiting = starting.admit(&mut listing, &deps.config);
-            self.declare(&listing, &known);
+            let mut declared = listing.clone();
+            let has_ended = ended.keep(&mut declared, |service| deps.listeners.is_in_use(service));
+            self.declare(&declared, &known);
             let is_complete = self.serve_listeners(&listing, &mut served, deps).await;
             deps.status.report_all(
                 "containers",
@@ -231,6 +236,7 @@ impl Containers {
             );
             let has_timer = !is_complete
                 || has_waiting
+                || has_ended
                 || !unattached_since.is_empty()
                 || served.values().any(|it| it.replaced_at.is_some());
             tokio::select! {

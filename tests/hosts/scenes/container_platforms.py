@@ -57,6 +57,7 @@ def compose(fleet: Fleet) -> None:
         health(host)
         unhealthy(host)
         senders(host)
+        last_bytes(host)
         addresses(host)
         managed_file(host)
         shutdown(other)
@@ -229,6 +230,21 @@ def senders(host: ContainerHost) -> None:
     expect(send("last"), "a container that still listens refuses a connection")
     eventually("a stopping container gets the line", 30, lambda: "last" in received())
     host.sh("docker rm -f sink")
+
+
+def last_bytes(host: ContainerHost) -> None:
+    """A receiver that reads late gets all that a service's last container has sent."""
+    labels = "-l mesh.service=sick-tcp -l mesh.port=8080 --network shop_default"
+    # The agent needs a port there, although the container has declared all ephemeral ones.
+    labels += " -l mesh.ports=40000-40099 --sysctl 'net.ipv4.ip_local_port_range=40000 40099'"
+    send = "nc -l -p 8080 -e head -c 400000 /dev/zero"
+    host.sh(f"docker run -d --rm --name source {labels} box {send}")
+    host.healthy("sick-tcp", 1)
+    pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-app-1")
+    receive = f"nsenter -t {pid} -n socat -u TCP:{host.address_of('source')}:8080,rcvbuf=4096 -"
+    size = host.sh(f"{receive} | (sleep 8; wc -c)")
+    expect(size == "400000", f"{size} of 400000 bytes have arrived")
+    host.healthy("sick-tcp", 0)
 
 
 def addresses(host: ContainerHost) -> None:

@@ -24,6 +24,8 @@ use crate::containers::rules::{ListenerPorts, mark};
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kernel picks a port at random, and rarely one that the application has declared.
 const BIND_ATTEMPTS: usize = 64;
+/// The ports for a container that has declared all of its ephemeral ones.
+const SPARE_PORTS: std::ops::Range<u16> = 15_100..15_200;
 /// The kernel lowers this to its own limit.
 const BACKLOG: i32 = 65_535;
 /// Stands for the address of a container that has none. Applications trust 127.0.0.1.
@@ -124,8 +126,14 @@ impl Network {
         &self, is_taken: impl Fn(u16) -> bool,
     ) -> Result<ContainerSockets, String> {
         let bind = |ip: IpAddr| -> io::Result<(ListenerPorts, [OwnedFd; 2])> {
-            for _ in 0..BIND_ATTEMPTS {
-                let (tcp, udp) = (bound(ip, SocketType::STREAM)?, bound(ip, SocketType::DGRAM)?);
+            for port in std::iter::repeat_n(0, BIND_ATTEMPTS).chain(SPARE_PORTS) {
+                let address = SocketAddr::new(ip, port);
+                let pair = bound(address, SocketType::STREAM)
+                    .and_then(|tcp| Ok((tcp, bound(address, SocketType::DGRAM)?)));
+                let (tcp, udp) = match pair {
+                    Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
+                    pair => pair?,
+                };
                 rustix::net::listen(&tcp, BACKLOG)?;
                 let (tcp, udp) = (TcpListener::from(tcp), UdpSocket::from(udp));
                 let ports = ListenerPorts {
@@ -189,15 +197,16 @@ fn marked_socket(purpose: SocketPurpose, is_ipv6: bool) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Returns a socket at any port of the loopback address `ip`. A container gets `::1` only with its
+/// Returns a socket at the loopback `address`. A container gets `::1` only with its
 /// first IPv6 network, which may be connected later.
-fn bound(ip: IpAddr, kind: SocketType) -> io::Result<OwnedFd> {
+fn bound(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
+    let ip = address.ip();
     let family = if ip.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     if ip.is_ipv6() {
         socket2::SockRef::from(&socket).set_freebind_v6(true)?;
     }
-    rustix::net::bind(&socket, &SocketAddr::new(ip, 0))?;
+    rustix::net::bind(&socket, &address)?;
     Ok(socket)
 }
 

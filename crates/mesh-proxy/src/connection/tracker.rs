@@ -233,6 +233,16 @@ impl ConnectionTracker {
         self.lock().values().filter(targets_instance).count()
     }
 
+    /// Returns whether the local `service` is an end of any connection.
+    pub(crate) fn is_in_use(&self, service: &ServiceName) -> bool {
+        self.lock().values().any(|entry| match &entry.check {
+            AuthzCheck::Tcp { service: end, .. }
+            | AuthzCheck::Http { service: end, .. }
+            | AuthzCheck::Local(Some(end)) => end == service,
+            AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(None) => false,
+        })
+    }
+
     /// Returns the caller and the callee of each connection to a host's address whose local end is
     /// `local`, or of all such connections.
     pub(crate) fn by_address(&self, local: Option<&ServiceName>) -> Vec<(String, ServiceName)> {

@@ -74,6 +74,11 @@ impl ContainerListeners {
         self.workers[0].shared.closing.is_cancelled()
     }
 
+    /// Returns whether a connection from or to `service` on this host is open.
+    pub fn is_in_use(&self, service: &ServiceName) -> bool {
+        self.workers.iter().any(|worker| worker.connections.is_in_use(service))
+    }
+
     /// Serves `listener` for `caller`, until the proxy closes or the returned token is cancelled.
     ///
     /// # Errors
