@@ -476,6 +476,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
             jwt_keys.conditions(),
             Vec::from_iter(parts.liveness.load.condition()),
             if parts.node.is_leader() { api::limit_conditions(&parts) } else { Vec::new() },
+            if parts.node.is_leader() { parts.rollouts.conditions() } else { Vec::new() },
         ]
         .concat()
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::{PolicyHistory, RollbackRequest};
+use mesh_core::api::{ApplyResponse, PolicyHistory, RollbackRequest};
 use mesh_net::client::{Client, ReadOptions};
 
 use super::apply;
@@ -82,7 +82,14 @@ async fn last_own_change(client: &Client, history: &PolicyHistory) -> Result<(u6
             message: String::new(),
             confirm_seconds: None,
         };
-        if !client.rollback_policy(&dry_run).await.is_err_and(|error| error.has_code("forbidden")) {
+        let is_own = match client.rollback_policy(&dry_run).await {
+            // Another team's change leaves no difference once that team has undone it.
+            Ok(ApplyResponse { added, changed, removed, .. }) => {
+                info.version == history.version || ![added, changed, removed].concat().is_empty()
+            }
+            Err(error) => !error.has_code("forbidden"),
+        };
+        if is_own {
             return Ok((info.version, info.since));
         }
     }

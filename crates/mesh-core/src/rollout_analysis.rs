@@ -42,11 +42,13 @@ pub struct RolloutDecision {
     pub message: String,
     /// Whether only an approval is missing.
     pub needs_approval: bool,
+    /// Whether it waits because the canary looks harmful.
+    pub is_held: bool,
 }
 
 impl RolloutDecision {
     fn wait(message: String) -> Self {
-        Self { action: None, message, needs_approval: false }
+        Self { action: None, message, needs_approval: false, is_held: false }
     }
 
     fn act(action: RolloutAction, message: String) -> Self {
@@ -245,7 +247,8 @@ impl CanaryAnalysis {
         match crashes.or_else(|| self.signals.failing_calls()).or(shared) {
             Some(reason) if decision.action.is_some() || decision.needs_approval => {
                 let hint = override_hint(record);
-                return RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
+                let wait = RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
+                return RolloutDecision { is_held: true, ..wait };
             }
             // If only stable suffers, as from the canary's migration, going on ends the harm.
             reason => {
@@ -294,8 +297,10 @@ impl CanaryAnalysis {
             }
             (NextMove::Advance, _) => None,
         };
+        let is_held =
+            worst.as_ref().is_some_and(|(certainty, _)| *certainty >= Certainty::Probable);
         match (self.objection(record, worst, now), wait) {
-            (Some(objection), _) => RolloutDecision::wait(objection),
+            (Some(objection), _) => RolloutDecision { is_held, ..RolloutDecision::wait(objection) },
             (None, Some(approval)) => RolloutDecision {
                 needs_approval: true,
                 ..RolloutDecision::wait(approval.to_string())

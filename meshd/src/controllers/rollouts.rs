@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use callers::CallerCache;
-use mesh_core::api::{PeerReport, RolloutDetail, RolloutExtras, RolloutList};
+use mesh_core::api::{Condition, PeerReport, RolloutDetail, RolloutExtras, RolloutList};
 use mesh_core::command::CommandKind;
 use mesh_core::compile;
 use mesh_core::flow::FlowKey;
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
 use mesh_core::policy::{Rollout, name_at};
+use mesh_core::remedy;
 use mesh_core::rollout::{
     Capacity, Comparison, GateVerdict, OutcomeReport, ROLLBACK_EVIDENCE, RolloutChange1,
     RolloutRecord, Tally,
@@ -64,6 +65,8 @@ pub(crate) struct RolloutController {
 struct RolloutTable {
     term: u64,
     rollouts: BTreeMap<ServiceName, CanaryAnalysis>,
+    /// Since when each rollout has been held, and why.
+    held: BTreeMap<ServiceName, (u64, String)>,
     baselines: baselines::Baselines,
     callers: CallerCache,
     trial: Option<TrialCounts>,
@@ -201,6 +204,7 @@ impl RolloutController {
             state.rollouts().get(service).is_some_and(|record| !record.phase.is_final())
         });
         table.callers = CallerCache::default();
+        let held_before = std::mem::take(&mut table.held);
         let mut changes = Vec::from_iter(table.trial.as_ref().and_then(|of| of.failure(&state)));
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
             let mut signals = std::mem::take(&mut table.analysis(record, now).signals);
@@ -213,7 +217,12 @@ impl RolloutController {
             let analysis = table.analysis(record, now);
             analysis.signals = signals;
             let next = analysis.decide(&state, record, self.capacity(&state, record), now);
-            if next.action.is_none() && !analysis.has_stalled(record, now) {
+            let (has_stalled, counts) = (analysis.has_stalled(record, now), *analysis.counts());
+            if next.is_held {
+                let since = held_before.get(&record.spec.service).map_or(now, |(since, _)| *since);
+                table.held.insert(record.spec.service.clone(), (since, next.message.clone()));
+            }
+            if next.action.is_none() && !has_stalled {
                 continue;
             }
             changes.push(RolloutChange1::Act {
@@ -221,10 +230,23 @@ impl RolloutController {
                 action: next.action,
                 expected: Some(record.modified),
                 reason: next.message,
-                counts: Some(Box::new(*analysis.counts())),
+                counts: Some(Box::new(counts)),
             });
         }
         changes
+    }
+
+    /// Returns a warning for each rollout that stays held, because its canary still gets calls.
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        const REPORTED_AFTER_MS: u64 = 15_000;
+        let ((table, _), now) = (self.lock(), self.agents.now().0);
+        let warning = |(service, (since, reason)): (&ServiceName, &(u64, String))| {
+            let message = format!("the rollout of {service} is held: {reason}");
+            let fix = remedy::end_hold(service).into();
+            let warning = Condition::warning("rollout_held", Some(service.clone()), message, fix);
+            (now.saturating_sub(*since) >= REPORTED_AFTER_MS).then_some(warning)
+        };
+        table.held.iter().filter_map(warning).collect()
     }
 
     /// Counts the service's calls to names that are no service. They are no exchanges, only flows.

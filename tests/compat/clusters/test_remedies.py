@@ -77,6 +77,9 @@ RUN_BY = {
     "compat/gateway/test_workload_identity.py": {
         "test_status_follows_keys_that_are_published_by_hand": "publish_jwt_keys"
     },
+    "compat/operations/test_canaries.py": {
+        "test_calls_to_a_name_that_is_no_service_hold_the_rollout": "end_hold"
+    },
     "compat/gateway/test_kek.py": {"test_server_with_an_outdated_key_file_is_reported": "add_kek"},
     "hosts/scenes/container_platforms.py": {"managed_file": "hook_docker"},
     "hosts/rehearsal/operations.py": {

@@ -175,7 +175,11 @@ def test_calls_to_a_name_that_is_no_service_hold_the_rollout(cluster):
     held = "holding, because the service calls names that are no service"
     with Load(release.port, 40), Load(port, 10, headers={"host": "misspelled"}):
         release.wait("it is held", lambda: held in release.status()["message"])
+        remedy = f"`mesh rollout abort {release.name}`"
+        release.wait("status says so", lambda: remedy in cluster.mesh("status", check=False).stdout)
     assert release.status()["step"] == 1
+    cluster.mesh(*remedy.strip("`").split()[1:])
+    release.wait("it has ended", lambda: remedy not in cluster.mesh("status", check=False).stdout)
 
 
 def test_pooled_connections_are_explained_and_one_is_proof_enough(cluster):

@@ -192,6 +192,12 @@ def test_another_teams_change_leaves_a_plan_and_a_rollback_alone(cluster):
     change("red", 23, "apply")
     assert "the plan is stale" in run("red", "apply", "red.plan").stderr
 
+    change("red", 25, "apply")
+    change("blue", 35, "apply")
+    for team in ("blue", "red"):
+        assert run(team, "policy", "rollback", "--yes").returncode == 0
+    assert '"23s"' in cluster.mesh("policy", "get", "service.red").stdout
+
     change("blue", 34, "apply", "--confirm", "10m")
     change("red", 24, "apply")
     assert run("red", "policy", "rollback", "--yes").returncode == 0

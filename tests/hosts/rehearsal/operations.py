@@ -466,7 +466,7 @@ def release_good_build(world: World):
 
 @operation()
 def release_failing_build(world: World):
-    """Retries stay in their subset, so some requests fail until the rollback."""
+    """The service retries no error, so some requests fail until the rollback."""
     world.interrupt("stock")
     version, output = release(world, "failing")
     expect("stock: rolled back" in output, output)

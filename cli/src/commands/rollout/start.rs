@@ -254,7 +254,14 @@ impl ReleaseArgs {
         let Err(failure) = self.run_deploy().await else { return Ok(()) };
         let failure = failure.to_string();
         let status = find(client, &self.service).await?;
-        if status.is_some_and(|it| it.companion.meta == *meta && !it.body.phase.is_final()) {
+        let phase = status.filter(|it| it.companion.meta == *meta).map(|it| it.body.phase);
+        if phase == Some(RolloutPhase::Promoted) {
+            return Err(CliError::Refused(format!(
+                "{failure}, but the build is promoted and serves: `mesh rollout undo {}` goes back",
+                self.service
+            )));
+        }
+        if phase.is_some_and(|phase| !phase.is_final()) {
             let (service, action) = (self.service.clone(), RolloutAction::Abort);
             let message = Some(failure.chars().take(200).collect());
             client
