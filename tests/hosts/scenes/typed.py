@@ -46,7 +46,7 @@ BEFORE = {
     "systemctl stop meshd": [("ctl-1", "votes"), ("ctl-2", "systemctl stop meshd")],
     "mesh auth audit list --since": [("ctl-1", "systemctl start meshd"), ("ctl-1", "leads")],
     "mesh auth audit verify --file": [("ctl-1", "mesh auth audit list -o json >audit.json")],
-    "mesh server snapshot inspect": [("ctl-1", "mv mesh-*.snap mesh-2026-01-31.snap")],
+    "mesh server snapshot inspect": [("ctl-1", "cp mesh-*.snap mesh-2026-01-31.snap")],
     "install -m 0600 kek.saved": [
         ("ctl-1", "cp /etc/mesh/kek kek.saved; systemctl disable --now meshd; rm -rf /var/lib/meshd/* /etc/mesh/*"),
     ],

@@ -111,7 +111,7 @@ fn start_never_cuts_off_the_build_that_gets_the_traffic() {
     assert_eq!(start(&mut state, admin(), ("build", "2")), None);
     act(&mut state, Abort);
     let gone = crate::testing::sync("a", Vec::new(), &["i0"]);
-    assert!(apply(&mut state, crate::testing::agent("a"), gone));
+    assert!(apply(&mut state, agent("a"), gone));
     let error = start(&mut state, admin(), ("build", "3")).unwrap();
     assert!(error.contains("build-2 gets all traffic of orders"), "{error}");
     assert_eq!(start(&mut state, admin(), ("build", "2")), None);
