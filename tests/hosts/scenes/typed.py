@@ -52,6 +52,7 @@ BEFORE = {
     ],
     # One rotation at a time.
     "mesh ca rotate --intermediates": [("ctl-1", "mesh ca rotate --abort 1")],
+    "openssl x509 -in identity.pem": [("ctl-1", "openssl req -x509 -newkey ed25519 -nodes -keyout /dev/null -out identity.pem -subj /CN=web 2>&1")],
     "openssl x509": [
         ("ctl-1", "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.pem "
                   "-subj /CN=Corp -days 3650 -addext basicConstraints=critical,CA:TRUE 2>&1"),
@@ -73,7 +74,7 @@ def blocks(page: str) -> list[list[tuple[str, str]]]:
     found = []
     for block in re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
         found.append([])
-        for line in re.sub(r" +\\\n +", " ", block).splitlines():
+        for line in re.sub(r"(?: +\\|(?<=&&))\n +", " ", block).splitlines():
             command, _, comment = line.strip().partition(" # ")
             command = re.sub(r"\s+", " ", command).strip()
             if command.split(" ")[0] in PROGRAMS:
