@@ -108,7 +108,8 @@ mod tests {
             "VERSION  WHEN    BY                          FILES                        MESSAGE
 v13      2m ago  operator:alice (token:t-1)  +a.toml ~b ~c ~d and 1 more  web reads orders
 
-the last change with --confirm will be rolled back in 5m unless it is confirmed: `mesh policy confirm`";
+the last change with --confirm will be rolled back in 5m unless it is confirmed: \
+`mesh policy confirm`";
         assert_eq!(render(&all, NOW), want);
         all.versions[0].since = 8;
         assert!(render(&all, NOW).contains("\nv9..v13  2m ago"));

@@ -227,8 +227,12 @@ remedies! {
 
     // Releases, usage and the KV store
     retire_release(service) "remove its instances and pools, declare the next release, or run `mesh rollout retry {service}`";
-    start_release(service, serving, past) "start {serving} of {service} again, and stop {past} if its answers do more harm than an error";
-    end_hold(service) "the canary still gets its share of the calls: if they suffer, run `mesh rollout abort {service}`";
+    start_release(service, serving, past)
+        "start {serving} of {service} again, and stop {past} if its answers do more harm than an \
+         error";
+    end_hold(service)
+        "the canary still gets its share of the calls: if they suffer, run \
+         `mesh rollout abort {service}`";
     see_rollout(service) "`mesh rollout status {service}` shows what it waits for; run `mesh rollout pause {service}` if that is intended";
     raise_quota(service, quota, amount, keys) "see `mesh service quota list {service}`; raise the quota, or run `mesh service quota grant {service}/{quota} {amount}{keys}`";
     purge_usage(service) "remove the keys that have many values, export the usage, and have an admin run `mesh service purge-usage {service}`";

@@ -114,7 +114,7 @@ fn exempt(
     public_paths
 }
 
-/// Returns whether the location of a `pattern` may get a request for a path that begins with `path`.
+/// Returns whether the location of a `pattern` may get a path that begins with `path`.
 fn may_reach(pattern: &Location<'_>, path: &str) -> bool {
     let is_related = |parent: &str| parent.starts_with(path) || path.starts_with(parent);
     pattern.parent.as_deref().is_none_or(is_related)

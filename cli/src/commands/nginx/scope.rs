@@ -5,8 +5,8 @@ use super::notes::{Gap, Notes};
 
 /// Other modules read these.
 const TRANSLATED: &str = "add_header alias allow auth_basic auth_basic_user_file \
-    client_max_body_size default_type deny fastcgi_pass gzip if internal limit_except limit_req limit_req_zone \
-    listen location proxy_buffering proxy_cookie_path proxy_hide_header proxy_pass \
+    client_max_body_size default_type deny fastcgi_pass gzip if internal limit_except limit_req \
+    limit_req_zone listen location proxy_buffering proxy_cookie_path proxy_hide_header proxy_pass \
     proxy_read_timeout proxy_redirect proxy_request_buffering proxy_set_header return rewrite root \
     satisfy scgi_pass server server_name ssl ssl_certificate ssl_certificate_key \
     ssl_client_certificate ssl_crl ssl_verify_client try_files upstream uwsgi_pass";

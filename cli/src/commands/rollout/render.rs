@@ -14,7 +14,8 @@ const UNSEEN_MAX: usize = 10;
 
 pub(super) fn list(rollouts: &[RolloutStatus], extras: &RolloutExtras) -> String {
     if rollouts.is_empty() {
-        return "no rollouts; `mesh rollout start` starts one for a service with a [rollout.NAME] table".to_owned();
+        return "no rollouts; apply a [rollout.NAME] table, and run `mesh rollout start`"
+            .to_owned();
     }
     let share = |subset: &RolloutSubset| format!("{} {}%", subset.name, subset.percent);
     let rows = rollouts.iter().map(|one| {

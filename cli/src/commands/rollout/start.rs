@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mesh_core::api::{PrepareRolloutRequest, RolloutRequest, RolloutStatus};
+use mesh_core::api::{PrepareRolloutRequest, ReleaseInfo, RolloutRequest, RolloutStatus};
 use mesh_core::api_routes::route;
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::Meta;
@@ -48,8 +48,8 @@ pub(crate) struct StartArgs {
 #[derive(Args)]
 #[command(after_help = "\
 Without --meta, ends a running release, or else returns to the build that served before. The gates \
-do not apply. The build's instances or pools must still be registered, unless COMMAND deploys them. \
-Exits with 4 if the build turns out not to run.
+do not apply. The build's instances or pools must still be registered, unless COMMAND deploys \
+them. Exits with 4 if the build turns out not to run.
 
 Examples:
   mesh rollout undo orders
@@ -115,44 +115,9 @@ pub(crate) async fn start(context: &Context) -> Result<(), CliError> {
 pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
     let Some(UndoArgs { release }) = context.added_args()? else { return Ok(()) };
     let (client, service) = (context.client()?, &release.service);
-    let (status, wanted) = (fetch(&client, service).await?.body, release.meta()?);
+    let status = fetch(&client, service).await?.body;
     let history = releases(&client, service).await?;
-    let is_running = !status.phase.is_final();
-    let usual = if is_running { ReleaseState::Serving } else { ReleaseState::Retired };
-    let target = history.iter().find(|known| match wanted.is_empty() {
-        true => known.state == usual,
-        false => known.meta == wanted,
-    });
-    // An earlier undo may still wait for the build.
-    let is_kept = |state| match state {
-        ReleaseState::Canary => status.step == 0,
-        other => [ReleaseState::Serving, ReleaseState::Retired].contains(&other),
-    };
-    let Some(target) = target.filter(|known| is_kept(known.state)) else {
-        let found = match target {
-            Some(known) => {
-                format!("{} is {}, so it needs the gates", known.subset, known.state.as_str())
-            }
-            None => format!("no such build of {service} has served before"),
-        };
-        return Err(CliError::Refused(format!(
-            "{found}: `mesh rollout history {service}` lists the builds, and `mesh rollout start` \
-             releases one"
-        )));
-    };
-    if wanted.is_empty() && status.phase == RolloutPhase::RolledBack {
-        return Err(CliError::Refused(format!(
-            "{} is rolled back already, and {} serves: name a build with --meta to go further back",
-            status.canary.name, status.stable.name
-        )));
-    }
-    if is_running && wanted.is_empty() && !release.deploy.is_empty() {
-        return Err(CliError::Refused(format!(
-            "the release of {} is running: name the build that the command deploys with --meta, or \
-             leave the command out to end that release",
-            status.canary.name
-        )));
-    }
+    let target = release.undo_target(&status, &history)?;
     if target.state != ReleaseState::Serving && target.instances == 0 && release.deploy.is_empty() {
         let has_pools = client.scale_detail(service).await.is_ok_and(|it| !it.subsets.is_empty());
         if !has_pools {
@@ -180,6 +145,14 @@ pub(crate) async fn undo(context: &Context) -> Result<(), CliError> {
     } else if let Some(canary) = history.iter().find(|it| it.state == ReleaseState::Canary) {
         release.act(&client, &canary.meta, RolloutAction::Abort).await?;
     }
+    // A build that has just been deployed needs its first checks.
+    let started_by = Instant::now() + CHECKS_FAIL_WITHIN;
+    while !release.deploy.is_empty()
+        && Instant::now() < started_by
+        && is_down(&fetch(&client, service).await?.body, &target.subset)
+    {
+        tokio::time::sleep(POLL_EVERY).await;
+    }
     confirm_health(&client, service, &target.subset, watched_until).await?;
     let after = fetch(&client, service).await?;
     let line = format!("{}\n{} serves", render::headline(&after), target.subset);
@@ -197,8 +170,7 @@ async fn confirm_health(
         match fetch(client, service).await {
             Err(CliError::Unavailable(_)) if Instant::now() < deadline => {}
             status => {
-                let RolloutStatus { stable, canary, .. } = status?.body;
-                if [stable, canary].iter().any(|side| side.name == *build && side.instances == 0) {
+                if is_down(&status?.body, build) {
                     note(&format!(
                         "{build} has no healthy instance, and serves only once you start it"
                     ));
@@ -213,6 +185,10 @@ async fn confirm_health(
     }
 }
 
+fn is_down(status: &RolloutStatus, build: &SubsetName) -> bool {
+    [&status.stable, &status.canary].iter().any(|side| side.name == *build && side.instances == 0)
+}
+
 fn unfinished(watch: &Watch<'_>) -> CliError {
     note(&watch.unfinished());
     CliError::Exited(EXIT_UNFINISHED)
@@ -225,6 +201,51 @@ impl ReleaseArgs {
             true => Ok(meta),
             false => Err(CliError::Usage("--meta has the same key twice".to_owned())),
         }
+    }
+
+    /// Returns the build in `history` that `mesh rollout undo` goes back to.
+    fn undo_target<'a>(
+        &self, status: &RolloutStatus, history: &'a [ReleaseInfo],
+    ) -> Result<&'a ReleaseInfo, CliError> {
+        let (service, wanted) = (&self.service, self.meta()?);
+        let is_running = !status.phase.is_final();
+        let usual = if is_running { ReleaseState::Serving } else { ReleaseState::Retired };
+        let target = history.iter().find(|known| match wanted.is_empty() {
+            true => known.state == usual,
+            false => known.meta == wanted,
+        });
+        // An earlier undo may still wait for the build.
+        let is_kept = |state| match state {
+            ReleaseState::Canary => status.step == 0,
+            other => [ReleaseState::Serving, ReleaseState::Retired].contains(&other),
+        };
+        let Some(target) = target.filter(|known| is_kept(known.state)) else {
+            let found = match target {
+                Some(known) => {
+                    format!("{} is {}, so it needs the gates", known.subset, known.state.as_str())
+                }
+                None => format!("no such build of {service} has served before"),
+            };
+            return Err(CliError::Refused(format!(
+                "{found}: `mesh rollout history {service}` lists the builds, and \
+                 `mesh rollout start` releases one"
+            )));
+        };
+        if wanted.is_empty() && status.phase == RolloutPhase::RolledBack {
+            return Err(CliError::Refused(format!(
+                "{} is rolled back already, and {} serves: name a build with --meta to go further \
+                 back",
+                status.canary.name, status.stable.name
+            )));
+        }
+        if is_running && wanted.is_empty() && !self.deploy.is_empty() {
+            return Err(CliError::Refused(format!(
+                "the release of {} is running: name the build that the command deploys with \
+                 --meta, or leave the command out to end that release",
+                status.canary.name
+            )));
+        }
+        Ok(target)
     }
 
     fn watch<'a>(&'a self, context: &'a Context, client: &'a Client) -> Watch<'a> {

@@ -68,7 +68,7 @@ pub(crate) enum NeighborChoice {
     Outside(SocketAddr),
 }
 
-/// Returns the first of `candidates` that can take a connection of `client`, or else the first of all.
+/// Returns the first of `candidates` that can serve `client`, or else the first of all.
 pub(crate) async fn choose(
     worker: &Worker, candidates: &[Neighbor], client: IpAddr,
 ) -> Option<NeighborChoice> {

@@ -175,7 +175,7 @@ impl InstanceTarget {
             || worker.shared.config.read(|config| config.service(&self.service).clustered)
     }
 
-    /// Returns whether the instance is unhealthy or stopping, and no other can take a neighbor's calls.
+    /// Returns whether the instance is unhealthy or stopping, and no other can take its calls.
     /// Without the mesh, a container's address works whatever its platform says about its health.
     pub(crate) fn is_last_resort(&self, config: &ProxyConfig) -> bool {
         let is_unusable = |one: &Endpoint| {

@@ -323,16 +323,15 @@ impl<'a> OutboundRequest<'a> {
                 continue;
             }
             let (failure, params) = ((retries, outcome, retryable_response.as_ref()), &candidates);
-            retries += 1;
             match self.plan_retry(failure, (head, retryable_body), (params, &tried), attempts) {
                 Some(Duration::ZERO) => {}
                 Some(pause) => sleep(pause).await,
                 None => break,
             }
+            retries += 1;
             retry_on_stable(self.worker, &mut candidates, routed, &tried);
         }
-        let result =
-            retryable_response.ok_or_else(|| last_error.unwrap_or_else(|| self.no_endpoint()));
+        let result = retryable_response.ok_or_else(|| self.final_error(last_error));
         self.report_outcome(metered, (head, attempts), result.as_ref());
         // A fallback service has not seen the request.
         [headers::RETRY, headers::REQUEST_ID].into_iter().for_each(|it| head.fields.remove(it));
@@ -343,6 +342,10 @@ impl<'a> OutboundRequest<'a> {
     fn routed_subset(&self) -> Option<&SubsetName> {
         let RouteDecision { subset, routed_subset, .. } = self.decision;
         if self.client.is_mirror { subset } else { routed_subset }.as_ref()
+    }
+
+    fn final_error(&self, last: Option<RequestError>) -> RequestError {
+        last.unwrap_or_else(|| self.no_endpoint())
     }
 
     fn no_endpoint(&self) -> RequestError {
