@@ -372,7 +372,6 @@ pub(crate) struct LocalConnection {
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     path: Option<Box<HostPath>>,
-    neighbor: Option<Box<NeighborPath>>,
     redirect: Option<Box<RedirectWatch>>,
     binding: Binding,
     /// The share of a local caller.
@@ -398,8 +397,8 @@ impl LocalConnection {
             (TargetMode::Instance(instance), Some(path)) => {
                 RedirectWatch::start(&worker, calling_service(&source), instance, path.dialed)
             }
-            (TargetMode::Instance(instance), None) if target.neighbor.is_some() => {
-                Some(RedirectWatch::of_neighbor(&worker, instance))
+            (TargetMode::Instance(instance), None) => {
+                target.neighbor.map(|path| RedirectWatch::of_neighbor(&worker, instance, *path))
             }
             _ => None,
         };
@@ -409,7 +408,6 @@ impl LocalConnection {
             target_mode: target.mode,
             port: target.port,
             path: target.path,
-            neighbor: target.neighbor,
             redirect,
             binding: Binding::default(),
             account: None,
@@ -419,7 +417,11 @@ impl LocalConnection {
 
     /// Returns whether `target`, which the client has dialed, is reached whatever its health.
     fn is_pinned(&self, target: &instance::InstanceTarget) -> bool {
-        target.is_pinned(&self.worker, self.path.as_deref().copied(), self.neighbor.is_some())
+        target.is_pinned(&self.worker, self.path.as_deref().copied(), self.neighbor().is_some())
+    }
+
+    fn neighbor(&self) -> Option<NeighborPath> {
+        self.redirect.as_ref()?.neighbor
     }
 
     /// Serves a request whose destination `site` chooses.

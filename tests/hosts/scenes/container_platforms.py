@@ -58,6 +58,7 @@ def compose(fleet: Fleet) -> None:
         unhealthy(host)
         senders(host)
         last_bytes(host)
+        kept_alive(host)
         addresses(host)
         managed_file(host)
         shutdown(other)
@@ -245,6 +246,19 @@ def last_bytes(host: ContainerHost) -> None:
     size = host.sh(f"{receive} | (sleep 8; wc -c)")
     expect(size == "400000", f"{size} of 400000 bytes have arrived")
     host.healthy("sick-tcp", 0)
+
+
+def kept_alive(host: ContainerHost) -> None:
+    """A replica takes the requests on an open connection to a container that is being stopped."""
+    for name in ("first", "second"):
+        host.serve("docker", name, "sick-http", "--network shop_default")
+    host.healthy("sick-http", 2)
+    pid = host.sh("docker inspect -f '{{.State.Pid}}' shop-app-1")
+    target = f"'{host.address_of('first')}:8080/health?[1-12]'"
+    stop = "(sleep 0.3; docker stop first >/dev/null) &"
+    got = host.sh(f"{stop} nsenter -t {pid} -n curl -sS --rate 20/s {target}; wait")
+    expect(got.count("ok") == 12, f"requests failed: {got}")
+    host.sh("docker rm -f first second")
 
 
 def addresses(host: ContainerHost) -> None:

@@ -183,7 +183,6 @@ impl<'a, 's> Exchange<'a, 's> {
             && local.is_pinned(target)
         {
             fields.set(headers::MEMBER, b"1");
-            local.neighbor.iter().for_each(|path| path.add_to(fields));
         }
         let bound = binding.mark(fields, &worker.ids);
         if let Some(site) = &site {
@@ -357,6 +356,11 @@ impl<'a, 's> Exchange<'a, 's> {
             TargetMode::Instance(target) => target.follow_failover(worker, source),
             TargetMode::Fixed(_) | TargetMode::ByHost | TargetMode::Intercepted(_) => None,
         };
+        match (local.neighbor(), &instance) {
+            (Some(path), Some(_)) => path.add_to(&mut self.request.head.fields),
+            (Some(_), None) => self.request.head.fields.remove(headers::MEMBER),
+            (None, _) => {}
+        }
         if let Some(standby) = instance.as_ref().filter(|target| target.service != *service) {
             found = worker.wait_for_routes(&standby.service).await?;
         }

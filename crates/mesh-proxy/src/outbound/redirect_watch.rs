@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::close_signal::IDLE_CLOSE_GRACE;
+use crate::container_sockets::NeighborPath;
 use crate::state::members::InstanceTarget;
 use crate::state::model::ProxyConfig;
 use crate::worker::Worker;
@@ -24,6 +25,8 @@ pub(super) struct RedirectWatch {
     pub(super) closing: CancellationToken,
     /// An idle HTTP/1.1 connection is closed.
     pub(super) close_idle: CancellationToken,
+    /// Set if the client is a container that has dialed another.
+    pub(super) neighbor: Option<NeighborPath>,
 }
 
 /// The time for the firewall to drop the redirect, so that the next connection goes directly.
@@ -49,11 +52,15 @@ impl RedirectWatch {
     }
 
     /// Watches a container's connection to the address of the container `target`.
-    pub(super) fn of_neighbor(worker: &Worker, target: &Arc<InstanceTarget>) -> Box<Self> {
+    pub(super) fn of_neighbor(
+        worker: &Worker, target: &Arc<InstanceTarget>, path: NeighborPath,
+    ) -> Box<Self> {
         let target = Arc::clone(target);
-        Self::until(worker, move |config| {
+        let mut watch = Self::until(worker, move |config| {
             is_usable(config, &target) || target.is_last_resort(config)
-        })
+        });
+        watch.neighbor = Some(path);
+        watch
     }
 
     fn until(
@@ -63,7 +70,11 @@ impl RedirectWatch {
         let mut changed = store.changed();
         let closing = worker.shared.closing.child_token();
         let close_idle = worker.shared.close_idle.child_token();
-        let watch = Box::new(Self { closing: closing.clone(), close_idle: close_idle.clone() });
+        let watch = Box::new(Self {
+            closing: closing.clone(),
+            close_idle: close_idle.clone(),
+            neighbor: None,
+        });
         let follow = close_idle.clone().run_until_cancelled_owned(async move {
             while store.read(&is_carried) && changed.changed().await.is_ok() {}
             sleep(FIREWALL_WAIT).await;

@@ -34,6 +34,9 @@ fn start(state: &mut ClusterState, by: Principal, (key, value): (&str, &str)) ->
 fn stable_is_whatever_serves_and_the_policy_stays() {
     for seed in 1..=40 {
         let (mut state, rng) = (mesh(TABLE, &[&[("build", "0")]]), &mut TestRng(seed));
+        // No build is healthy, so none stands in for another.
+        let failed = crate::testing::set_health("a", &[("i0", crate::catalog::Health::Critical)]);
+        assert!(apply(&mut state, agent("a"), failed));
         let (mut serving, mut canary, mut past) = (0, None, BTreeMap::new());
         let mut backup = state.clone();
         for step in 0..40 {
