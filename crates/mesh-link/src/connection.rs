@@ -23,7 +23,7 @@ use mesh_http::message::{Fields, Fifo};
 use crate::error::{Code, LinkError};
 use crate::frame::{Decoder, Frame};
 use crate::head::Open;
-use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, PENDING_OUTPUT_MAX, PINGS_MAX};
+use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, PENDING_OUTPUT_MAX, PINGS_MAX, RECENT_INPUT};
 use crate::settings::{Limits, Settings};
 use crate::stream::{SendTail, Stream};
 
@@ -76,8 +76,12 @@ pub struct Connection {
     /// The peer's settings, or the minimum values until they arrive.
     peer_settings: Settings,
     has_peer_settings: bool,
-    /// Tasks waiting for the peer's SETTINGS.
+    /// Tasks waiting for the peer's SETTINGS, or for a sign of life.
     settings_waiters: Vec<Waker>,
+    /// When the last input arrived.
+    heard_at: Option<Instant>,
+    /// When the peer was asked for a sign of life, if nothing has arrived since.
+    asked_at: Option<Instant>,
     decoder: Decoder,
     /// The streams are boxed, so that the capacity that a busy link's table retains between bursts
     /// is small.
@@ -147,6 +151,8 @@ impl Connection {
             peer_settings: Settings::FLOOR,
             has_peer_settings: false,
             settings_waiters: Vec::new(),
+            heard_at: None,
+            asked_at: None,
             decoder: Decoder::default(),
             streams: HashMap::new(),
             ready: VecDeque::new(),
@@ -191,6 +197,10 @@ impl Connection {
             return Err(error.clone());
         }
         self.recheck_bulk(now);
+        self.heard_at = Some(now);
+        if self.asked_at.take().is_some() {
+            self.wake_settings_waiters();
+        }
         loop {
             let step = match self.decoder.next(&mut bytes, &self.local_settings) {
                 Ok(None) => return Ok(()),
@@ -351,7 +361,28 @@ impl Connection {
 
     /// Ready once the peer's SETTINGS have arrived or the link has ended.
     pub(crate) fn poll_peer_settings(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if self.has_peer_settings || self.error.is_some() {
+        self.wait_for_peer(self.has_peer_settings, cx)
+    }
+
+    /// Asks for a sign of life, unless input has arrived within `RECENT_INPUT`. Returns when the
+    /// first question that has no reply was asked.
+    pub(crate) fn ask_for_input(&mut self, now: Instant) -> Option<Instant> {
+        if self.heard_at.is_some_and(|at| now.saturating_duration_since(at) < RECENT_INPUT) {
+            return None;
+        }
+        if !self.awaits_pong() {
+            self.ping();
+        }
+        Some(*self.asked_at.get_or_insert(now))
+    }
+
+    /// Is ready once the question of `asked_at` has a reply, or the link has ended.
+    pub(crate) fn poll_input(&mut self, asked_at: Instant, cx: &Context<'_>) -> Poll<()> {
+        self.wait_for_peer(self.asked_at != Some(asked_at), cx)
+    }
+
+    fn wait_for_peer(&mut self, is_done: bool, cx: &Context<'_>) -> Poll<()> {
+        if is_done || self.error.is_some() {
             return Poll::Ready(());
         }
         if !self.settings_waiters.iter().any(|waker| waker.will_wake(cx.waker())) {

@@ -4,9 +4,11 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_http::message::{Body, Part};
+use tokio::time::{Instant, timeout_at};
 
 use crate::body::{BodySink, LinkBody, SendBodyError};
 use crate::connection::{Load, Role};
@@ -100,6 +102,17 @@ impl LinkClient {
     /// Waits until the peer's SETTINGS have arrived or the link has ended. Cancel safe.
     pub async fn wait_for_peer_settings(&self) {
         poll_fn(|cx| self.shared().with(|connection| connection.poll_peer_settings(cx))).await;
+    }
+
+    /// Returns whether the peer has left a PING without any reply for `patience`. Unless the peer
+    /// was heard a moment ago, this takes a round trip. A link that has ended is not silent.
+    pub async fn is_silent(&self, patience: Duration) -> bool {
+        let now = Instant::now().into_std();
+        let Some(asked_at) = self.shared().with(|connection| connection.ask_for_input(now)) else {
+            return false;
+        };
+        let heard = poll_fn(|cx| self.shared().with(|link| link.poll_input(asked_at, cx)));
+        timeout_at(Instant::from_std(asked_at) + patience, heard).await.is_err()
     }
 
     /// Returns the link's load.

@@ -141,3 +141,7 @@ pub(crate) const CERTIFICATE_PROOF_MAX: usize = HANDSHAKE_BYTES_MAX;
 
 /// The read size during a handshake.
 pub(crate) const HANDSHAKE_READ_SIZE: usize = 4 << 10;
+
+/// A peer that has sent anything within this time need not prove that it is alive. The PINGs that
+/// ask for that proof thus stay below half of what a peer tolerates.
+pub(crate) const RECENT_INPUT: Duration = Duration::from_millis(25);

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import subprocess
 import time
 from collections import Counter
@@ -289,6 +290,30 @@ def test_call_that_cannot_reach_the_canary_goes_to_stable_and_counts(deployed, p
     cluster.mesh("rollout", "promote", service, "--full")
     cluster.mesh("wait")
     assert {caller.call(service).status for _ in range(20)} == {200}
+
+
+def test_requests_go_to_stable_while_the_host_of_the_canary_is_silent(deployed):
+    cluster, service = deployed.cluster, "silent"
+    caller = Caller("web", service)
+    stable, canary = (
+        f'[instance.{name}]\nservice = "{service}"\nport = {port}\nmeta.version = "{name[1]}"\n'
+        for name, port in deployed.ports.items()
+    )
+    deployed.set_canary("good")
+    cluster.add_host("silent-stable", caller.instance + stable)
+    cluster.add_host("silent-canary", canary)
+    table = f'{HTTP}[rollout.{service}]\nfrom = "v1"\nto = "v2"\n{HALF}'
+    cluster.apply(service, SERVICE.replace("orders", service) + table)
+    v1, v2 = (str(port) for port in deployed.ports.values())
+    deployed.processes.wait_until("the canary serves", lambda: caller.call(service).text == v2)
+    agent = deployed.processes.pid("silent-canary")
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        time.sleep(0.2)  # A host that was heard a moment ago counts as alive.
+        replies = [caller.call(service) for _ in range(30)]
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    assert {(reply.status, reply.text) for reply in replies} == {(200, v1)}
 
 
 def test_drain_pauses_a_rollout(release):

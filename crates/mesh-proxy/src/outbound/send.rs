@@ -3,6 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use http::{Method, StatusCode};
 use mesh_core::resource::Endpoint;
@@ -33,12 +34,22 @@ use crate::upstream::pool::LinkKey;
 /// them.
 const STALE_LINKS_MAX: usize = 4;
 
+/// How long a request waits for a sign of life from a canary's host. It exceeds the round trip
+/// between continents.
+const CANARY_SILENCE_MAX: Duration = Duration::from_millis(500);
+
 impl OutboundRequest<'_> {
     /// Sends one attempt to `endpoint`, which must respond within `deadline`.
     pub(super) async fn send_to(
         &self, endpoint: &Endpoint, head: &RequestHead, mut body: ProxyBody,
         deadline: AttemptDeadline,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
+        if self.decision.gate_probe.as_ref().is_some_and(|probe| probe.may_avoid(endpoint))
+            && Box::pin(self.is_canary_silent(endpoint, deadline)).await
+        {
+            let error = RequestError::Connect(self.decision.service.to_string());
+            return Err(FailedAttempt::new(error, Some(Outcome::Unseen), Some(body)));
+        }
         let attempt = Attempt::begin(self, endpoint, head, &mut body, deadline);
         let local = self.decision.snapshot.is_local(&self.decision.service, endpoint)
             && self.decision.path.is_none();
@@ -66,6 +77,22 @@ impl OutboundRequest<'_> {
         };
         let sent = sent.unwrap_or_else(|cause| Err(attempt.timed_out(cause)));
         attempt.finish(sent)
+    }
+
+    /// Returns whether the host of a canary has stopped replying. A rollout gives the canary its
+    /// share however many requests wait there, and a request that was sent cannot go to stable.
+    /// The gates do not count a short silence. After a long one, the link ends and they do.
+    async fn is_canary_silent(&self, endpoint: &Endpoint, deadline: AttemptDeadline) -> bool {
+        let Some(link) = self.worker.links.find_link(&self.link_key(endpoint)) else {
+            return false;
+        };
+        link.is_silent(CANARY_SILENCE_MAX.min(deadline.timeout / 2)).await
+    }
+
+    fn link_key(&self, endpoint: &Endpoint) -> LinkKey {
+        let RouteDecision { snapshot, service, path, .. } = self.decision;
+        let destination = super::link_identity(snapshot, self.decision.backend_routes(), service);
+        LinkKey::new(self.source.id.clone(), destination, endpoint.address, *path)
     }
 
     /// Sends to an instance on this host or to an external service, by running the inbound stages
@@ -114,9 +141,7 @@ impl OutboundRequest<'_> {
         &self, endpoint: &Endpoint, head: (&RequestHead, &dyn Interim), body: ProxyBody,
         in_flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let RouteDecision { snapshot, service, path, .. } = self.decision;
-        let destination = super::link_identity(snapshot, self.decision.backend_routes(), service);
-        let key = LinkKey::new(self.source.id.clone(), destination, endpoint.address, *path);
+        let key = self.link_key(endpoint);
         if let Err(error) = self.worker.check_caller_certificate(self.source) {
             return Err(FailedAttempt::new(error, None, None));
         }

@@ -118,7 +118,8 @@ impl Canaries {
         }
         let is_canary = *subset.as_ref()? == split.canary;
         let (counter, rollout) = (rollout.clone()?, Arc::clone(split));
-        Some(Arc::new(GateProbe { counter, is_canary, session, rollout }))
+        let has_stable = is_canary && has_instance(&split.stable);
+        Some(Arc::new(GateProbe { counter, is_canary, has_stable, session, rollout }))
     }
 
     /// Returns the stable subset among `all`, if they have a rollout to `canary`, and whether that

@@ -197,6 +197,16 @@ impl WorkerLinks {
         result.map(|link| (link, true))
     }
 
+    /// Returns the open link for `key` that a request would use, if there is one.
+    pub(crate) fn find_link(&self, key: &LinkKey) -> Option<LinkClient> {
+        let open = |found| match found {
+            LinkLookup::Link(link) | LinkLookup::Saturated(link, _) => Some(link),
+            LinkLookup::Miss => None,
+        };
+        open(self.pool.slot(self.worker, key).find(self.pool.now()))
+            .or_else(|| open(self.pool.borrow(self.worker, key)))
+    }
+
     /// Borrows a link from another worker, or waits for a new one.
     async fn borrow_or_open_link(
         self: &Arc<Self>, key: &LinkKey, svid: &Arc<SvidSource>, slot: &Arc<LinkSlot>,

@@ -29,6 +29,8 @@ const INSTANCES_MAX: usize = 4_096;
 pub(crate) struct GateProbe {
     pub(super) counter: Arc<GateCounter>,
     pub(super) is_canary: bool,
+    /// Whether the stable subset could take this request of the canary.
+    pub(super) has_stable: bool,
     pub(super) session: Option<u64>,
     pub(super) rollout: Arc<Rollout>,
 }
@@ -37,6 +39,11 @@ impl GateProbe {
     /// Returns whether `endpoint` is on the request's side. Other attempts count for neither.
     pub(crate) fn covers(&self, endpoint: &Endpoint) -> bool {
         !self.is_canary || endpoint.subsets.contains(&self.rollout.canary)
+    }
+
+    /// Returns whether `endpoint` is of the canary, and the request could go to stable instead.
+    pub(crate) fn may_avoid(&self, endpoint: &Endpoint) -> bool {
+        self.has_stable && self.covers(endpoint)
     }
 }
 
