@@ -107,6 +107,10 @@ impl Checker {
                 .instances
                 .get(id)
                 .is_some_and(|old| network(&old.declared) != network(declared));
+            let was_passing = self.instances.get(id).is_some_and(|old| {
+                old.declared.listen_address() == declared.listen_address()
+                    && old.checks.iter().all(|tracked| tracked.state.status().passing)
+            });
             let names = declared.former_names.iter().chain([id]);
             let mut last_results = BTreeMap::from_iter(names.flat_map(|name| self.stop(name)));
             last_results.retain(|_, _| !is_restarted);
@@ -118,6 +122,15 @@ impl Checker {
                     Some((check.name.clone(), last_results.get(old_name)?.clone()))
                 });
                 last_results = moved.collect();
+            }
+            // A new check does not take a serving instance out before its first probe. Consul's do.
+            let keeps_serving = |check: &&Check| {
+                let is_probed = !matches!(check.kind, CheckKind::Ttl(_) | CheckKind::Alias(_));
+                was_passing && !is_restarted && is_probed && check.label.is_none()
+            };
+            for check in declared.checks.iter().filter(keeps_serving) {
+                let status = CheckStatus { passing: true, ..CheckState::Unknown.status() };
+                last_results.entry(check.name.clone()).or_insert((status, None));
             }
             self.start(id, declared, &last_results);
         }

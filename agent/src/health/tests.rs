@@ -488,3 +488,29 @@ async fn undrained_instance_without_unit_is_always_probed_first() {
     checker.reconcile(&model(&host(text)));
     assert_eq!(health(&checker), Health::Critical, "without a unit, a restart cannot be ruled out");
 }
+
+#[tokio::test]
+async fn new_check_leaves_a_serving_instance_in_service_until_its_first_probe() {
+    let instance = |port: u16, checks: &str| {
+        let text = format!("[instance.a]\nservice = 'a'\nport = {port}\ncheck = [{checks}]\n");
+        Host::from(HostState::clone(&host(&text)))
+    };
+    let (tcp, ttl) = ("{ tcp = true }", "{ ttl = '1h' }");
+    for (before, after, want) in [
+        (instance(1, ""), instance(1, tcp), Health::Passing),
+        (instance(1, ""), instance(1, ttl), Health::Critical),
+        (instance(1, ""), instance(2, tcp), Health::Critical),
+        (instance(1, ttl), instance(1, tcp), Health::Critical),
+    ] {
+        let (results, mut outcomes) = mpsc::channel(1);
+        let mut checker = Checker::new(BTreeMap::new(), results, None);
+        let health = |checker: &Checker| checker.report(&checker.instances[&id("a")]).health;
+        checker.reconcile(&before);
+        checker.reconcile(&after);
+        assert_eq!(health(&checker), want);
+        if want == Health::Passing {
+            checker.record_outcome(outcomes.recv().await.unwrap());
+            assert_eq!(health(&checker), Health::Critical, "nothing listens on the port");
+        }
+    }
+}
