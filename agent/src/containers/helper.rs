@@ -26,6 +26,7 @@ use table::ContainerTable;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,6 +35,8 @@ use super::protocol::{MESSAGE_BYTES_MAX, Request};
 use super::rules::AgentAddresses;
 use crate::config::AgentSettings;
 
+/// This is less than systemd waits for a unit to start.
+const FIRST_REVIEW_MAX: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop signal is held back at most. Engines allow ten seconds for the whole stop.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -62,10 +65,15 @@ pub(super) async fn run() -> Result<(), String> {
     let table = ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config)).await?;
     let helper = Arc::new(Helper { table, agent_socket: config.socket });
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
-    let table = &helper.table;
-    mesh_net::notify::ready();
+    let (table, reviewed) = (&helper.table, Notify::new());
+    // Until its rules are loaded, a container uses the last helper's listeners. Only the running
+    // agent has those, and an upgrade replaces that agent as soon as this helper is ready.
+    let announce = async {
+        let _late = timeout(FIRST_REVIEW_MAX, reviewed.notified()).await;
+        mesh_net::notify::ready();
+    };
     tokio::select! {
-        () = table.keep_up() => {}
+        _ = async { tokio::join!(announce, table.keep_up(&reviewed)) } => {}
         () = engines::follow(table, ContainerPlatform::Docker) => {}
         () = engines::follow(table, ContainerPlatform::Podman) => {}
         () = accept(&helper, listener) => {}

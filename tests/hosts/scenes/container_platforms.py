@@ -39,6 +39,11 @@ protocol = "http"
 [[allow.site]]
 from = ["traefik"]
 """
+# A new helper then takes as long to load its rules as it would on a host with many containers.
+SLOW_NFT = """#!/bin/sh
+! grep -q mesh-containers /proc/self/cgroup || sleep 1
+exec /usr/sbin/nft "$@"
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -117,7 +122,10 @@ def closing(host: ContainerHost) -> None:
     expect(get(host, "shop-front-1", "db:5432/health") != "ok", "front reaches db without a rule")
     expect("403" in get(host, "shop-db-1", "app:8080/health"), "db reaches app without a rule")
     with host.under_load("docker", "app:8080", "--network shop_default"):
+        host.write("/usr/local/sbin/nft", SLOW_NFT)
+        host.sh("chmod +x /usr/local/sbin/nft")
         host.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
+        host.sh("rm /usr/local/sbin/nft")
     for _ in range(3):
         expect("refused" in get(host, "outsider", "db:5432/health"), "db is open")
     host.reports(f"of db refuses {host.address_of('outsider')}, which connects to its port 5432")

@@ -33,12 +33,20 @@ pub(super) async fn serve(
         Ok(queue) => queue,
         Err(error) => return send(&mut output, &HelperEvent::Done(Err(error.to_string()))).await,
     };
-    let result = tokio::select! {
+    let _released = AcceptOnDrop(&queue);
+    tokio::select! {
         result = report_held(&queue, output) => result,
         result = release_decided(&queue, input) => result,
-    };
-    queue.accept_all();
-    result
+    }
+}
+
+/// Completes the held handshakes, also when the helper exits. The kernel would drop them.
+struct AcceptOnDrop<'a>(&'a HandshakeQueue);
+
+impl Drop for AcceptOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.accept_all();
+    }
 }
 
 async fn open(network: &Network, action: HoldAction) -> io::Result<HandshakeQueue> {

@@ -10,6 +10,7 @@ use mesh_core::catalog::ContainerPlatform;
 use mesh_core::remedy;
 use mesh_net::files::read_bounded;
 use serde_json::Value;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::{ContainerTable, Entry, RECORD_BYTES_MAX};
@@ -31,8 +32,8 @@ const DOCKER_RESTORED: &str = "/etc/docker/mesh/daemon.json.restored";
 const UNHOOKED_AFTER: Duration = Duration::from_secs(5);
 
 impl ContainerTable {
-    /// Never returns.
-    pub(in crate::containers::helper) async fn keep_up(&self) {
+    /// Never returns. It notifies `reviewed` whenever it has loaded all rules that were due.
+    pub(in crate::containers::helper) async fn keep_up(&self, reviewed: &Notify) {
         let ends = async {
             loop {
                 self.forget_ended();
@@ -46,6 +47,7 @@ impl ContainerTable {
                 self.attach_late_pods(&mut plain_pods).await;
                 self.admit_kubelet(&mut *self.loading.lock().await, true).await;
                 self.load_due().await;
+                reviewed.notify_one();
                 self.chain_plugin();
                 self.check_docker_hook(&mut hooked_at);
                 sleep(TICK * TICKS_PER_REVIEW).await;
