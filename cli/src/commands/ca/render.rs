@@ -131,10 +131,12 @@ fn rotation_progress(status: &CaStatus, rotation: &RotationInfo, now: UnixMillis
         if rotation.waiting_count > rotation.waiting.len() as u64 {
             lines.push("  ...".to_owned());
         }
-        lines.push(format!(
-            "to continue without them: `mesh ca rotate --advance {}`",
-            rotation.number
-        ));
+        lines.push(match rotation.until {
+            Some(until) if now < until => "that is normal: each renews on its schedule".to_owned(),
+            _ => {
+                format!("to continue without them: `mesh ca rotate --advance {}`", rotation.number)
+            }
+        });
     }
     if let Some(until) = rotation.until {
         lines.push(format!(

@@ -13,6 +13,7 @@ use super::facts::{
     ClusterFacts, DiskFacts, DnsFacts, HostFacts, InterceptionFacts, Observed, PortFacts,
     ServerFacts,
 };
+use crate::error::count;
 use crate::util::time::coarse;
 
 /// The listen backlog that the agent requests.
@@ -311,17 +312,15 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
     for problem in &cluster.quorum {
         findings.fail("quorum", problem.found.as_str(), problem.fix.as_str());
     }
+    let servers = count(cluster.servers, "server");
     if cluster.quorum.is_empty() && cluster.servers > 0 {
-        findings.ok("quorum", format!("one of {} servers is the leader", cluster.servers));
+        findings.ok("quorum", format!("the cluster of {servers} has a leader"));
     }
     for problem in &cluster.problems {
         findings.fail("status", problem.found.as_str(), problem.fix.as_str());
     }
     if cluster.problems.is_empty() && cluster.quorum.is_empty() {
-        findings.ok(
-            "status",
-            format!("no problems with {} servers, their agents or traffic", cluster.servers),
-        );
+        findings.ok("status", format!("no problems with {servers}, the agents or traffic"));
     }
     match cluster.versions.as_slice() {
         [] => {}
