@@ -130,10 +130,15 @@ impl Inspected {
         self.config.labels.clone().unwrap_or_default()
     }
 
+    /// Returns whether it uses the network of another container.
+    pub(super) fn is_guest(&self) -> bool {
+        self.host_config.network_mode.starts_with("container:")
+    }
+
     /// Returns its addresses, unless they are those of another container.
     pub(super) fn interfaces(&self) -> Option<Vec<IpAddr>> {
-        let is_own = !self.host_config.network_mode.starts_with("container:");
-        let networks = self.network_settings.networks.as_ref().filter(|_| is_own)?.values();
+        let networks =
+            self.network_settings.networks.as_ref().filter(|_| !self.is_guest())?.values();
         let texts = networks.flat_map(|it| [&it["IPAddress"], &it["GlobalIPv6Address"]]);
         Some(texts.filter_map(|text| text.as_str()?.parse().ok()).collect())
     }

@@ -20,7 +20,7 @@ use super::engine::{
     Actor, Engine, EngineError, Event, Inspected, SIGKILL, signal_number, stop_signal,
 };
 use super::grant::{Grant, grant_path};
-use super::protocol::{self, Container, RECORDS_DIR, Request, mesh_labels};
+use super::protocol::{self, Container, GUEST_REFUSAL, RECORDS_DIR, Request, mesh_labels};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// How long Podman's log of events may lag.
@@ -42,6 +42,16 @@ struct RuntimeState {
 impl RuntimeState {
     fn network(&self) -> Option<PathBuf> {
         std::fs::read_link(format!("/proc/{}/ns/net", self.pid)).ok()
+    }
+
+    /// Returns whether it joins the network namespace of another container that has its own.
+    fn is_guest(&self) -> bool {
+        let spec: serde_json::Value =
+            read_json(&self.bundle.join("config.json")).unwrap_or_default();
+        let mut namespaces = spec["linux"]["namespaces"].as_array().into_iter().flatten();
+        let path = namespaces.find(|it| it["type"] == "network").and_then(|it| it["path"].as_str());
+        path.is_some_and(|path| path.starts_with("/proc/"))
+            && self.network() != std::fs::read_link("/proc/self/ns/net").ok()
     }
 
     /// Returns the ID of the container that holds the network of its pod in Podman.
@@ -111,6 +121,9 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
         return Ok(());
     };
     let name = container.to_string();
+    if state.is_guest() {
+        return Err(format!("{name} cannot join the mesh: {GUEST_REFUSAL}"));
+    }
     let attached = protocol::call(&Request::Attach { container: Box::new(container), image }).await;
     attached.map_err(|error| format!("{name} cannot join the mesh: {error}"))
 }

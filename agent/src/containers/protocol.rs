@@ -39,6 +39,10 @@ pub(super) fn mesh_labels(all: impl IntoIterator<Item = (String, String)>) -> La
     own.filter(|(key, _)| !(is_one_off && serves(key))).collect()
 }
 
+/// Its rules would close the ports of a container that has not joined, and outlast it.
+pub(super) const GUEST_REFUSAL: &str = "it shares the network of another container, and a network \
+                                        has one identity: move its mesh labels to that container";
+
 /// A container, a pod or an allocation, as its platform describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Container {

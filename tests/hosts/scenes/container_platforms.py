@@ -44,6 +44,18 @@ SLOW_NFT = """#!/bin/sh
 ! grep -q mesh-containers /proc/self/cgroup || sleep 1
 exec /usr/sbin/nft "$@"
 """
+# Sends until every buffer on the way is full, closes, and records the number of bytes.
+FLOOD = """
+import socket
+peer, sent = socket.create_server(("", 8080)).accept()[0], 0
+peer.settimeout(1)
+try:
+    while True:
+        sent += peer.send(bytes(65536))
+except TimeoutError:
+    peer.close()
+open("/srv/flooded", "w").write(str(sent))
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -63,6 +75,7 @@ def compose(fleet: Fleet) -> None:
         unhealthy(host)
         senders(host)
         last_bytes(host)
+        guests(host)
         kept_alive(host)
         addresses(host)
         managed_file(host)
@@ -254,6 +267,27 @@ def last_bytes(host: ContainerHost) -> None:
     size = host.sh(f"{receive} | (sleep 8; wc -c)")
     expect(size == "400000", f"{size} of 400000 bytes have arrived")
     host.healthy("sick-tcp", 0)
+    # This much is still in the sender's own socket when Docker removes its interface.
+    host.write("/srv/flood", FLOOD)
+    labels = "-l mesh.service=sick-tcp -l mesh.port=8080 --network shop_default"
+    host.sh(f"docker run -d --rm --name flood {labels} box sleep 9999")
+    inside = f"nsenter -n -t {host.sh('docker inspect -f {{.State.Pid}} flood')}"
+    host.sh(f"systemd-run -q {inside} python3 /srv/flood")
+    host.healthy("sick-tcp", 1)
+    receive = f"nsenter -t {pid} -n socat -T 40 -u TCP:{host.address_of('flood')}:8080 -"
+    ended = "while [ ! -s /srv/flooded ]; do sleep 0.1; done; docker kill flood >/dev/null; sleep 4"
+    size = host.sh(f"{receive} | ({ended}; wc -c)")
+    expect(size == host.sh("cat /srv/flooded"), f"only {size} bytes have arrived")
+    host.healthy("sick-tcp", 0)
+
+
+def guests(host: ContainerHost) -> None:
+    """A labeled container cannot take over the network of one that has not joined."""
+    run = "docker run --rm --network container:outsider"
+    refusal = host.attempt(f"{run} -l mesh.service=job box true")
+    expect("move its mesh labels to that container" in refusal, f"the guest says {refusal!r}")
+    host.sh(f"{run} box true")
+    gets(host, "shop-app-1", "outsider:8080/health", "ok")
 
 
 def kept_alive(host: ContainerHost) -> None:

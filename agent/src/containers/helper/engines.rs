@@ -163,8 +163,8 @@ async fn reconcile(
     let inode = inode_at(&container.network).filter(|_| !table.is_in_pod(&container));
     let Some(inode) = inode else { return Ok(()) };
     let (unready, is_starting) = (found.unready(), found.is_starting());
-    let observed =
-        Observed { container, inode, unready, is_starting, interfaces: found.interfaces() };
+    let (interfaces, is_guest) = (found.interfaces(), found.is_guest());
+    let observed = Observed { container, inode, unready, is_starting, interfaces, is_guest };
     for repair in repairs(&observed, table.record(id).as_ref()) {
         match repair {
             Repair::Add => drop(

@@ -121,6 +121,13 @@ impl Network {
         self.inside(all).unwrap_or_default()
     }
 
+    /// Makes every address local.
+    pub(super) async fn route_all_to_loopback(&self) {
+        let routes = "route replace local 0.0.0.0/0 dev lo\nroute replace local ::/0 dev lo\n";
+        // Some kernels have no IPv6.
+        let _partly = self.run("ip", &["-force", "-batch", "-"], routes).await;
+    }
+
     /// Opens the agent's sockets on loopback, at ports that are not `is_taken`.
     pub(super) fn listen(
         &self, is_taken: impl Fn(u16) -> bool,
@@ -169,7 +176,11 @@ impl Network {
         let mut command = Command::new(program);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = self.inside(|| command.kill_on_drop(true).spawn());
-        let package = if program == "nft" { "nftables" } else { "iptables" };
+        let package = match program {
+            "nft" => "nftables",
+            "ip" => "iproute2",
+            _ => "iptables",
+        };
         let mut child =
             child.map_err(|error| format!("cannot run {program}: {error}; install {package}"))?;
         let running = async {

@@ -18,6 +18,9 @@ pub(super) struct Record {
     /// Why the last check of its image has decided nothing.
     #[serde(skip)]
     image_error: Option<String>,
+    /// Whether it has started without the hook, in the network of another container.
+    #[serde(default)]
+    pub(super) is_unhooked_guest: bool,
     /// The secret with which the node's probes prove their origin.
     #[serde(default = "new_proof")]
     pub(super) proof: u64,
@@ -33,6 +36,7 @@ pub(super) struct Observed {
     pub(super) is_starting: bool,
     /// Its addresses, if the engine knows them.
     pub(super) interfaces: Option<Vec<IpAddr>>,
+    pub(super) is_guest: bool,
 }
 
 /// What an engine says of an image.
@@ -76,12 +80,14 @@ impl Record {
         // is not reused.
         let listed =
             ListedContainer::new(format!("{}.{inode}", container.id), container, is_hooked);
-        Self { listed, inode, image_fault: None, image_error: None, proof: new_proof() }
+        let (image_fault, image_error, proof) = (None, None, new_proof());
+        Self { listed, inode, image_fault, image_error, is_unhooked_guest: false, proof }
     }
 
     /// The name stays, because the name of the instance derives from it.
     pub(super) fn update(&mut self, observed: &Observed) {
         let listed = &mut self.listed;
+        self.is_unhooked_guest = observed.is_guest && !listed.is_hooked;
         (listed.unready, listed.is_starting) = (observed.unready.clone(), observed.is_starting);
         listed.container.published.clone_from(&observed.container.published);
         if let Some(interfaces) = &observed.interfaces {
@@ -140,6 +146,7 @@ mod tests {
             inode: run,
             unready: (health > 0).then(|| format!("state {health}")),
             is_starting: health == 1,
+            is_guest: false,
             interfaces: Some(vec![[10, 0, 0, address].into()]),
         }
     }

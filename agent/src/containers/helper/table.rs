@@ -31,7 +31,8 @@ use crate::containers::engine::SIGKILL;
 use crate::containers::grant::{Grant, Ungranted, grant_path};
 use crate::containers::neighbors::Neighbors;
 use crate::containers::protocol::{
-    Attachment, Container, Listing, MESSAGE_BYTES_MAX, Phase, PodSource, RECORDS_DIR, is_valid_id,
+    Attachment, Container, GUEST_REFUSAL, Listing, MESSAGE_BYTES_MAX, Phase, PodSource,
+    RECORDS_DIR, is_valid_id,
 };
 use crate::containers::rules::{self, AgentAddresses, ContainerRules, HoldAction};
 
@@ -61,6 +62,8 @@ struct TableState {
     host_addresses: BTreeSet<IpAddr>,
     faults: BTreeMap<String, (String, String)>,
     neighbors: Arc<Neighbors>,
+    /// The networks of dropped containers, which may still have data to send, with their end.
+    abandoned: Vec<(Instant, Network)>,
 }
 
 struct Entry {
@@ -259,7 +262,8 @@ impl ContainerTable {
         if self.lock().entries.values().any(|entry| is_gone(entry) || has_lingered(entry)) {
             self.change(|state| {
                 state.entries.values_mut().filter(|entry| is_gone(entry)).for_each(Entry::end);
-                state.entries.retain(|_, entry| !has_lingered(entry));
+                let dropped = state.entries.extract_if(.., |_, entry| has_lingered(entry));
+                state.abandoned.extend(dropped.filter_map(|(_, entry)| entry.into_abandoned()));
             });
         }
     }
@@ -435,6 +439,9 @@ impl ContainerTable {
         let container @ Container { platform, .. } = &record.listed.container;
         record.image_refusal().map_or(Ok(()), Err)?;
         let is_on_host = network.inode == self.host.inode;
+        if record.is_unhooked_guest && !is_on_host {
+            return Err(GUEST_REFUSAL.to_owned());
+        }
         let claim = Claim::of(container, is_on_host)?;
         let grant = state.grants.by_platform.get(platform);
         let grant = grant
@@ -567,6 +574,10 @@ impl Entry {
     fn end(&mut self) {
         (self.record.listed.phase, self.ended_at) = (Phase::Ended, Some(Instant::now()));
         self.delete_record();
+    }
+
+    fn into_abandoned(self) -> Option<(Instant, Network)> {
+        self.ended_at.zip(self.sockets.map(|_| self.network))
     }
 
     fn save(&self) {

@@ -22,6 +22,8 @@ use crate::containers::{cni, direct};
 /// How often the helper looks for containers that have ended, and in how many steps for all else.
 const TICK: Duration = Duration::from_millis(500);
 const TICKS_PER_REVIEW: u32 = 4;
+/// How long an engine may take to remove the interfaces of a container that has ended.
+const TEARDOWN_MAX: Duration = Duration::from_secs(30);
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// Where runtimes keep the result of each CNI call.
 const CNI_RESULTS_DIR: &str = "/var/lib/cni/results";
@@ -37,6 +39,7 @@ impl ContainerTable {
         let ends = async {
             loop {
                 self.forget_ended();
+                self.restore_abandoned().await;
                 sleep(TICK).await;
             }
         };
@@ -69,6 +72,23 @@ impl ContainerTable {
             }
         };
         tokio::join!(ends, reviews, neighbors, counts);
+    }
+
+    /// Lets the sockets of ended containers send their last bytes to the agent. Those connections
+    /// are on loopback, but lose their routes when the engine removes the container's interfaces.
+    async fn restore_abandoned(&self) {
+        let abandoned = std::mem::take(&mut self.lock().abandoned);
+        for (ended_at, network) in abandoned {
+            // Podman restarts a container in the same network.
+            if self.lock().entries.values().any(|entry| entry.network.inode == network.inode) {
+                continue;
+            }
+            if network.addresses().is_empty() {
+                network.route_all_to_loopback().await;
+            } else if ended_at.elapsed() < TEARDOWN_MAX {
+                self.lock().abandoned.push((ended_at, network));
+            }
+        }
     }
 
     async fn load_due(&self) {
