@@ -86,7 +86,8 @@ async fn execute(command: &str, config: &Value) -> Result<Option<Value>, PluginE
         let name = container.to_string();
         let (request, failure) = match command {
             "ADD" => {
-                (Request::Attach { container: Box::new(container), image: None }, "cannot join")
+                let container = Box::new(container);
+                (Request::Attach { container, image: None, is_shared: false }, "cannot join")
             }
             _ => (Request::Check { id }, "is not in"),
         };

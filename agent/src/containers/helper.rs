@@ -164,7 +164,10 @@ impl Helper {
             Request::SetNeighbors { neighbors } => self.table.set_neighbors(neighbors),
             Request::Watch | Request::Handshakes { .. } => {}
             _ if !is_root => return Err("only root may attach and stop containers".to_owned()),
-            Request::Attach { container, image } => {
+            Request::Attach { container, image, is_shared } => {
+                if is_shared && !self.table.knows_network_of(&container) {
+                    return Err(super::protocol::GUEST_REFUSAL.to_owned());
+                }
                 engines::check_image(&self.table, container.platform, image.as_deref()).await?;
                 self.table.attach(*container).await?;
             }

@@ -50,8 +50,26 @@ impl RuntimeState {
             read_json(&self.bundle.join("config.json")).unwrap_or_default();
         let mut namespaces = spec["linux"]["namespaces"].as_array().into_iter().flatten();
         let path = namespaces.find(|it| it["type"] == "network").and_then(|it| it["path"].as_str());
-        path.is_some_and(|path| path.starts_with("/proc/"))
-            && self.network() != std::fs::read_link("/proc/self/ns/net").ok()
+        path.is_some_and(|path| path.starts_with("/proc/")) && !self.is_on_host()
+    }
+
+    /// Returns whether a process of another container is in its network, which is not the host's.
+    fn has_company(&self) -> bool {
+        let link = |process: &Path, kind| std::fs::read_link(process.join("ns").join(kind)).ok();
+        let own = PathBuf::from(format!("/proc/{}", self.pid));
+        let (network, pids) =
+            (self.network(), [&own, Path::new("/proc/self")].map(|it| link(it, "pid")));
+        let mut all =
+            std::fs::read_dir("/proc").into_iter().flatten().flatten().map(|it| it.path());
+        !self.is_on_host()
+            && all.any(|process| {
+                link(&process, "net").is_some_and(|found| Some(found) == network)
+                    && !pids.contains(&link(&process, "pid"))
+            })
+    }
+
+    fn is_on_host(&self) -> bool {
+        self.network() == std::fs::read_link("/proc/self/ns/net").ok()
     }
 
     /// Returns the ID of the container that holds the network of its pod in Podman.
@@ -124,7 +142,10 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     if state.is_guest() {
         return Err(format!("{name} cannot join the mesh: {GUEST_REFUSAL}"));
     }
-    let attached = protocol::call(&Request::Attach { container: Box::new(container), image }).await;
+    // Podman can also name a network by its file. The containers of a pod may start before its infra.
+    let is_shared = platform == "podman" && state.infra() != Some(id) && state.has_company();
+    let container = Box::new(container);
+    let attached = protocol::call(&Request::Attach { container, image, is_shared }).await;
     attached.map_err(|error| format!("{name} cannot join the mesh: {error}"))
 }
 

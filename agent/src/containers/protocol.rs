@@ -125,7 +125,13 @@ pub(super) enum Request {
     /// Sets the addresses that containers redirect to the agent.
     SetNeighbors { neighbors: Neighbors },
     /// Attaches a container, after checking its `image`. Only root may send this and what follows.
-    Attach { container: Box<Container>, image: Option<String> },
+    Attach {
+        container: Box<Container>,
+        image: Option<String>,
+        /// Whether another container runs in its network. That is its own only after a restart.
+        #[serde(default)]
+        is_shared: bool,
+    },
     /// Drains a container if `signal` stops it.
     Signal { id: String, signal: u32 },
     /// Waits for the drain of a pod's infra container, if that is being stopped.

@@ -53,8 +53,14 @@ impl HandshakeQueue {
         Ok(Self { socket, held: Mutex::default(), number: 0.into(), is_closed: false.into() })
     }
 
-    /// Takes one of the queues `numbers` that no other process has, and returns its number.
+    /// Takes one of the queues `numbers` that no other process has, and returns its number. It
+    /// blocks while all are taken.
     pub(crate) fn bind(&self, numbers: Range<u16>) -> io::Result<u16> {
+        self.bind_within(numbers, BIND_WITHIN)
+    }
+
+    /// Like `bind`, and fails after `patience`.
+    pub(crate) fn bind_within(&self, numbers: Range<u16>, patience: Duration) -> io::Result<u16> {
         let settings = [
             attribute(CONFIG_COMMAND, &[BIND, 0, 0, 0]),
             attribute(CONFIG_COPY, &[0, 0, 0, COPIED_BYTES, COPY_PACKET]),
@@ -62,7 +68,7 @@ impl HandshakeQueue {
             attribute(CONFIG_MASK, &FAIL_OPEN.to_be_bytes()),
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
-        let (deadline, mut buffer) = (Instant::now() + BIND_WITHIN, [0; 4096]);
+        let (deadline, mut buffer) = (Instant::now() + patience, [0; 4096]);
         let mut numbers = numbers.cycle();
         loop {
             let number = numbers.next().unwrap_or_default();

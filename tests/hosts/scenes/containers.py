@@ -18,6 +18,7 @@ def podman(fleet: Fleet) -> None:
     with container_hosts(fleet, "pod") as (host,):
         labeled_containers(host, "podman")
         pod_is_drained(host)
+        network_is_reused(host)
         without_socket(host)
 
 
@@ -38,6 +39,26 @@ def without_socket(host: ContainerHost) -> None:
     expect(host.sh("podman run --rm box /bin/echo has run") == "has run", "it does not start")
     said = host.attempt("podman run --rm -l mesh.service=job box /bin/echo has run")
     expect("podman.socket" in said and "has run" not in said, f"it starts unprotected: {said}")
+
+
+def network_is_reused(host: ContainerHost) -> None:
+    """A restart policy starts a container in its former network, where a guest may still run."""
+    host.healthy("orders", 1)
+    once = "sh -c '[ -e /again ] && exec sleep 9999; touch /again; until [ -e /end ]; do sleep 1; done'"
+    host.sh(f"podman run -d --name owner --restart always -l mesh.service=job box {once}")
+    host.sh("podman run -d --name guest --network container:owner box sleep 9999")
+    with host.under_load("podman", "orders"):
+        host.sh("podman exec owner touch /end")
+        restarts = "podman inspect -f '{{.RestartCount}} {{.State.Status}}' owner"
+        eventually("it restarts", 30, lambda: host.sh(restarts) == "1 running")
+        call = f"podman exec owner timeout 10 wget -qO- {url('ledger')}"
+        eventually("it calls", 20, lambda: host.sh(call) == "job")
+    host.sh("podman rm -f -t 0 --depend owner; podman run -d --name other box sleep 9999")
+    path = host.sh("podman inspect -f '{{.NetworkSettings.SandboxKey}}' other")
+    for network in (f"ns:{path}", "container:other"):
+        said = host.attempt(f"podman run --rm --network {network} -l mesh.service=job box true")
+        expect("move its mesh labels to that container" in said, f"{network}: {said}")
+    host.sh("podman rm -f -t 0 other")
 
 
 def pod_is_drained(host: ContainerHost) -> None:

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use mesh_core::intercept::{HOLD_QUEUES, HelperEvent, HelperRequest};
 use rustix::net::RecvFlags;
@@ -67,8 +68,8 @@ async fn open(network: &Network, action: HoldAction) -> io::Result<HandshakeQueu
             }
         }
     }
-    // The kernel replies at once, and no other session has the queue.
-    queue.bind(HOLD_QUEUES.start..HOLD_QUEUES.start + 1)?;
+    // Waiting for a queue that is taken would block the helper's only thread.
+    queue.bind_within(HOLD_QUEUES.start..HOLD_QUEUES.start + 1, Duration::ZERO)?;
     Ok(queue)
 }
 

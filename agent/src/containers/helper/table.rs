@@ -162,6 +162,11 @@ impl ContainerTable {
         read(entry, sockets).map_err(|error| error.to_string())
     }
 
+    /// Returns whether the network of `container` is that of an earlier run, or is otherwise known.
+    pub(super) fn knows_network_of(&self, container: &Container) -> bool {
+        inode_at(&container.network).is_some_and(|inode| self.lock().network(inode).is_some())
+    }
+
     /// Attaches a container that is about to start. If that fails, it does not start, and is not listed.
     pub(super) async fn attach(&self, container: Container) -> Result<(), String> {
         let mut kubelet_script = self.loading.lock().await;
@@ -324,6 +329,8 @@ impl ContainerTable {
             .map_err(|error| format!("cannot open its network: {error}"))?;
         let (mut record, mut state) =
             (Record::new(container, network.inode, is_hooked), self.lock());
+        // Podman restarts a container in the same network, whose queue an earlier session may have.
+        let network = state.network(network.inode).cloned().unwrap_or(network);
         let (key, container) = (record.listed.key.clone(), &record.listed.container);
         let is_same = |entry: &Entry| {
             entry.ended_at.is_none() && entry.record.listed.container.network == container.network
@@ -496,6 +503,13 @@ impl TableState {
             all.filter(|entry| entry.record.listed.platform().uses_cni())
                 .for_each(|entry| entry.is_reviewed = false);
         }
+    }
+
+    /// Returns the network `inode`, if a container has it or had it a moment ago.
+    fn network(&self, inode: u64) -> Option<&Network> {
+        let abandoned = self.abandoned.iter().map(|(_, network)| network);
+        let mut all = self.entries.values().map(|entry| &entry.network).chain(abandoned);
+        all.find(|network| network.inode == inode)
     }
 
     fn running(&mut self, id: &str) -> Option<&mut Entry> {

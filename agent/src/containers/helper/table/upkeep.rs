@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::{ContainerTable, Entry, RECORD_BYTES_MAX};
+use super::{ContainerTable, Entry, RECORD_BYTES_MAX, TableState};
 use crate::containers::helper::probers;
 use crate::containers::protocol::DirectCount;
 use crate::containers::rules::{self, KUBELET_TABLE};
@@ -77,17 +77,17 @@ impl ContainerTable {
     /// Lets the sockets of ended containers send their last bytes to the agent. Those connections
     /// are on loopback, but lose their routes when the engine removes the container's interfaces.
     async fn restore_abandoned(&self) {
-        let abandoned = std::mem::take(&mut self.lock().abandoned);
-        for (ended_at, network) in abandoned {
+        let disconnected = {
+            let TableState { abandoned, entries, .. } = &mut *self.lock();
             // Podman restarts a container in the same network.
-            if self.lock().entries.values().any(|entry| entry.network.inode == network.inode) {
-                continue;
-            }
-            if network.addresses().is_empty() {
-                network.route_all_to_loopback().await;
-            } else if ended_at.elapsed() < TEARDOWN_MAX {
-                self.lock().abandoned.push((ended_at, network));
-            }
+            abandoned.retain(|(ended_at, network)| {
+                ended_at.elapsed() < TEARDOWN_MAX
+                    && entries.values().all(|entry| entry.network.inode != network.inode)
+            });
+            Vec::from_iter(abandoned.extract_if(.., |(_, network)| network.addresses().is_empty()))
+        };
+        for (_, network) in disconnected {
+            network.route_all_to_loopback().await;
         }
     }
 
