@@ -59,6 +59,13 @@ def network_is_reused(host: ContainerHost) -> None:
         said = host.attempt(f"podman run --rm --network {network} -l mesh.service=job box true")
         expect("move its mesh labels to that container" in said, f"{network}: {said}")
     host.sh("podman rm -f -t 0 other")
+    host.sh("ip netns add own; ip link add out type veth peer in netns own")
+    host.sh("ip -n own link set lo up; ip -n own address add 10.92.0.2/24 dev in")
+    host.sh("podman run --rm --network ns:/run/netns/own -l mesh.service=job box true")
+    tables = "ip netns exec own nft list tables"
+    expect("mesh_container" in host.sh(tables), "the container was not attached")
+    eventually("its rules are removed", 60, lambda: "mesh_container" not in host.sh(tables))
+    host.sh("ip netns delete own")
 
 
 def pod_is_drained(host: ContainerHost) -> None:

@@ -62,8 +62,15 @@ struct TableState {
     host_addresses: BTreeSet<IpAddr>,
     faults: BTreeMap<String, (String, String)>,
     neighbors: Arc<Neighbors>,
-    /// The networks of dropped containers, which may still have data to send, with their end.
-    abandoned: Vec<(Instant, Network)>,
+    abandoned: Vec<Abandoned>,
+}
+
+/// The network of a container that is no longer listed.
+struct Abandoned {
+    network: Network,
+    ended_at: Instant,
+    /// Whether it is a CNI sandbox, whose other containers may still run.
+    is_pod: bool,
 }
 
 struct Entry {
@@ -507,7 +514,7 @@ impl TableState {
 
     /// Returns the network `inode`, if a container has it or had it a moment ago.
     fn network(&self, inode: u64) -> Option<&Network> {
-        let abandoned = self.abandoned.iter().map(|(_, network)| network);
+        let abandoned = self.abandoned.iter().map(|old| &old.network);
         let mut all = self.entries.values().map(|entry| &entry.network).chain(abandoned);
         all.find(|network| network.inode == inode)
     }
@@ -590,8 +597,9 @@ impl Entry {
         self.delete_record();
     }
 
-    fn into_abandoned(self) -> Option<(Instant, Network)> {
-        self.ended_at.zip(self.sockets.map(|_| self.network))
+    fn into_abandoned(self) -> Option<Abandoned> {
+        let (ended_at, is_pod) = (self.ended_at?, self.record.listed.platform().uses_cni());
+        self.sockets.map(|_| Abandoned { network: self.network, ended_at, is_pod })
     }
 
     fn save(&self) {
