@@ -142,7 +142,7 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     if state.is_guest() {
         return Err(format!("{name} cannot join the mesh: {GUEST_REFUSAL}"));
     }
-    // Podman can also name a network by its file. The containers of a pod may start before its infra.
+    // Podman can also name a network by its file. A pod's containers may start before its infra.
     let is_shared = platform == "podman" && state.infra() != Some(id) && state.has_company();
     let container = Box::new(container);
     let attached = protocol::call(&Request::Attach { container, image, is_shared }).await;

@@ -44,11 +44,11 @@ def without_socket(host: ContainerHost) -> None:
 def network_is_reused(host: ContainerHost) -> None:
     """A restart policy starts a container in its former network, where a guest may still run."""
     host.healthy("orders", 1)
-    once = "sh -c '[ -e /again ] && exec sleep 9999; touch /again; until [ -e /end ]; do sleep 1; done'"
+    once = "sh -c 'rm -f /end; until [ -e /end ]; do sleep 1; done'"
     host.sh(f"podman run -d --name owner --restart always -l mesh.service=job box {once}")
     host.sh("podman run -d --name guest --network container:owner box sleep 9999")
     with host.under_load("podman", "orders"):
-        host.sh("podman exec owner touch /end")
+        host.attempt("podman exec owner touch /end")
         restarts = "podman inspect -f '{{.RestartCount}} {{.State.Status}}' owner"
         eventually("it restarts", 30, lambda: host.sh(restarts) == "1 running")
         call = f"podman exec owner timeout 10 wget -qO- {url('ledger')}"
