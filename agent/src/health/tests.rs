@@ -492,10 +492,10 @@ async fn undrained_instance_without_unit_is_always_probed_first() {
 #[tokio::test]
 async fn new_check_leaves_a_serving_instance_in_service_until_its_first_probe() {
     let instance = |port: u16, checks: &str| {
-        let text = format!("[instance.a]\nservice = 'a'\nport = {port}\ncheck = [{checks}]\n");
+        let text = format!("[instance.a]\nservice = 'a'\nport = {port}\n{checks}\n");
         Host::from(HostState::clone(&host(&text)))
     };
-    let (tcp, ttl) = ("{ tcp = true }", "{ ttl = '1h' }");
+    let (tcp, ttl) = ("check = [{ tcp = true }]", "check = [{ ttl = '1h' }]");
     for (before, after, want) in [
         (instance(1, ""), instance(1, tcp), Health::Passing),
         (instance(1, ""), instance(1, ttl), Health::Critical),
