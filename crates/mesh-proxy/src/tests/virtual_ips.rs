@@ -1,6 +1,7 @@
 //! Requests to a service's virtual IP, which its DNS name resolves to.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_core::policy::Source;
@@ -9,7 +10,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::world::{Client, World, free_port, service, swap};
+use super::world::{Client, World, hosted, service, swap};
 use crate::config::LocalCallers;
 use crate::listener::virtual_ip::{VirtualIpStates, reconcile_virtual_ips};
 use crate::{VirtualIpSettings, VirtualIpState};
@@ -59,6 +60,14 @@ impl VirtualIpFixture {
     }
 }
 
+/// Returns a port from `first` on that is free on all addresses. It is below those that the kernel
+/// chooses, which another test may have on another address.
+fn unshared_port(first: u16) -> u16 {
+    (first..first + 100)
+        .find(|port| std::net::TcpListener::bind(("0.0.0.0", *port)).is_ok())
+        .unwrap()
+}
+
 /// Gives service `name` a virtual IP and `port` on the callers' agent.
 fn set_virtual_ip(world: &World, name: &str, address: [u8; 4], port: u16) {
     swap(&world.n1, |next| {
@@ -79,7 +88,7 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
             next.access.insert(service(name), access.into());
         }
     });
-    let (http, tcp) = (free_port().await.port(), free_port().await.port());
+    let (http, tcp) = (unshared_port(29_300), unshared_port(29_400));
     set_virtual_ip(&world, "orders", [127, 65, 0, 1], http);
     set_virtual_ip(&world, "db", [127, 65, 0, 2], tcp);
     let mut followed = VirtualIpFixture::new(&world, &["orders", "db"]);
@@ -114,7 +123,8 @@ async fn virtual_ip_caller_is_attested_and_proxied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn local_instance_port_stays_free_for_wildcard_bind() {
     let world = World::new().await;
-    let own = world.n1.live.load().hosted["web-1"].address;
+    let own = SocketAddr::from(([127, 0, 0, 1], unshared_port(29_100)));
+    swap(&world.n1, |next| hosted(next, "web", own, &[]));
     set_virtual_ip(&world, "db", [127, 65, 0, 3], own.port());
     let mut followed = VirtualIpFixture::new(&world, &["db"]);
     let state = followed.until("db", |state| state.problem.is_some()).await;
@@ -143,7 +153,7 @@ async fn local_instance_port_stays_free_for_wildcard_bind() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_port_stays_free_after_restart() {
     let world = World::new().await;
-    let port = free_port().await.port();
+    let port = unshared_port(29_200);
     set_virtual_ip(&world, "db", [127, 65, 0, 4], port);
     let mut followed = VirtualIpFixture::with_foreign_ports(&world, &["db"], [port].into());
     let state = followed.until("db", |state| state.problem.is_some()).await;

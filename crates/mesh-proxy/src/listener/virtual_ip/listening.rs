@@ -65,10 +65,16 @@ mod tests {
 
     #[test]
     fn listeners_are_found_and_connections_are_not() {
-        let [four, six] = ["127.0.0.1:0", "[::1]:0"].map(|any| TcpListener::bind(any).ok());
+        // Another test may listen on another address at a port that the kernel chooses.
+        let four = (29_000..29_100).find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
+        let six = TcpListener::bind("[::1]:0").ok();
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
         let four = four.unwrap();
-        let stream = TcpStream::connect(four.local_addr().unwrap()).unwrap();
+        let closed = (29_500..29_600).find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
+        let closed = closed.unwrap();
+        let _client = TcpStream::connect(closed.local_addr().unwrap()).unwrap();
+        let (stream, _) = closed.accept().unwrap();
+        drop(closed);
         let everywhere = TcpListener::bind("0.0.0.0:0").unwrap();
         let found = ports(&BTreeSet::new()).unwrap();
         assert_eq!(found[&port(&four)], Scope::OneAddress);
