@@ -13,7 +13,7 @@ mod self_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use mesh_core::intercept::{HOLD_SECONDS, HelperEvent, HelperRequest};
 use mesh_core::remedy;
 pub(crate) use self_check::run as check_own_members;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::listener::transparent::addresses::AddressIndex;
 use crate::state::config_store::ConfigStore;
@@ -39,6 +39,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(HOLD_SECONDS / 3);
 
 /// How long the helper may take. After reloads in quick succession, it waits for an earlier one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// How long a new redirect waits for its handshakes to be held.
+const HOLD_WAIT: Duration = Duration::from_secs(10);
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -70,14 +73,25 @@ pub(crate) fn holds_handshakes(config: &ConfigStore) -> bool {
     !held_addresses(&config.current()).is_empty()
 }
 
+/// Waits until the handshakes with those of `addresses` that need it are held, or cannot be.
+pub(crate) async fn await_holds(worker: &Worker, addresses: &BTreeSet<(IpAddr, u16, u16)>) {
+    let mut held = worker.shared.members.held.subscribe();
+    let is_done = held.wait_for(|held| {
+        let wanted = held_addresses(&worker.shared.config.current());
+        held.as_ref().is_none_or(|held| wanted.intersection(addresses).all(|it| held.contains(it)))
+    });
+    let _late = timeout(HOLD_WAIT, is_done).await;
+}
+
 /// Decides on the handshakes with members. It needs no helper while there are none.
 pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperConnector) {
     let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
-    let prepared = &worker.shared.caller_listeners.prepared;
+    let (prepared, held) = (&worker.shared.caller_listeners.prepared, &worker.shared.members.held);
     loop {
         if !holds_handshakes(&worker.shared.config) {
             prepared.holds.cancel();
+            held.send_replace(Some(BTreeSet::new()));
             if changed.changed().await.is_err() {
                 return;
             }
@@ -90,6 +104,7 @@ pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperC
             let fault = Condition::warning("handshakes_not_held", None, message, fix.into());
             worker.shared.members.report("handshakes", 3 * RETRY_PAUSE, fault);
             prepared.holds.cancel();
+            held.send_replace(None);
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -120,6 +135,7 @@ async fn run_session(workers: &[Arc<Worker>], helper: &HelperConnector) -> io::R
                 HelperEvent::Done(result) => {
                     is_waiting = result.map(|()| false).map_err(io::Error::other)?;
                     workers[0].shared.caller_listeners.prepared.holds.cancel();
+                    workers[0].shared.members.held.send_replace(Some(sent.clone()));
                 }
                 _ => {}
             },

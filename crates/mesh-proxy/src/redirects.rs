@@ -26,7 +26,7 @@ use mesh_core::revision::Revision;
 pub(crate) use moved::report_moved_addresses;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::members::{name_addresses, removed_addresses};
+use crate::members::{await_holds, name_addresses, removed_addresses};
 use crate::state::config_store::ConfigStore;
 use crate::state::firewall::{HelperConnector, HelperSession};
 use crate::state::model::ProxyConfig;
@@ -81,6 +81,9 @@ pub(crate) async fn keep_redirects(
             if !addresses.is_empty() {
                 add_sources(&store.current(), &mut redirects);
             }
+            // Until then, `connect` would succeed at a redirected address whose port is closed.
+            let new = &addresses - sent.as_ref().unwrap_or(&BTreeSet::new());
+            await_holds(&worker, &new).await;
             let is_installed = install(&worker, &helper, &mut session, redirects).await;
             if is_installed && addresses.is_empty() {
                 store.update_destinations(|local| local.is_redirecting = false);

@@ -118,6 +118,25 @@ def test_caller_waits_for_an_agent_that_is_down(hosts):
         assert waiting.result() == "h1 10.77.0.3"
 
 
+def test_address_is_held_before_it_is_redirected(hosts):
+    """In between, `connect` would succeed although the port is closed."""
+    first, _, client = hosts
+    for port in range(7040, 7050, 2):
+        client.mesh.allow(f"shut{port}", ["web"])
+        (first.home / f"services.d/shut{port}.toml").write_text(
+            f'[instance.shut{port}]\nservice = "shut{port}"\nport = {port}\npublic = true\n'
+        )
+        redirect, deadline = f"{first.address} . {port}", time.monotonic() + 120
+        while time.monotonic() < deadline:
+            rules = client.output("nft", "list", "ruleset", user=0)
+            tables = {table.split()[1]: table for table in rules.split("table ")[1:]}
+            if redirect in tables["mesh_redirects"]:
+                break
+        assert redirect in tables["mesh_redirects"]
+        assert redirect in tables["mesh_handshakes"]
+        assert greeting(client, "h1", port) == "ConnectionRefusedError"
+
+
 def test_first_calls_of_a_boot_wait_for_the_helper(hosts):
     first, _, client = hosts
     client.mesh.allow("log", ["web"])

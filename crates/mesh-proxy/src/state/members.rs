@@ -1,6 +1,6 @@
 //! What the workers share for clustered and transparent services. State kind: *ephemeral*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,6 +15,7 @@ use mesh_net::local_app::probe_port;
 use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::firewall::Firewall;
@@ -88,6 +89,8 @@ pub(crate) type CarriedCalls = BTreeMap<CarriedCall, (ServiceName, bool)>;
 #[derive(Debug, Default)]
 pub(crate) struct MemberState {
     pub(crate) firewall: Firewall,
+    /// The addresses whose handshakes the helper holds, or `None` if it has not confirmed any.
+    pub(crate) held: watch::Sender<Option<BTreeSet<(IpAddr, u16, u16)>>>,
     nat: SourceNat,
     /// By what they are about, the promises that this host cannot keep, and until when they count.
     faults: Mutex<BTreeMap<String, (Instant, Condition)>>,
