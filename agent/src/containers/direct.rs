@@ -73,7 +73,13 @@ impl<'a> DirectClients<'a> {
             IpAddr::V4(ip) => ip.is_private() || ip.octets()[0] == 100 && ip.octets()[1] >> 6 == 1,
             IpAddr::V6(ip) => ip.is_unique_local(),
         };
-        let refused = self.counted().filter(|it| self.is_refused(it) && it.count >= REFUSALS_MIN);
+        let refused = || self.counted().filter(|it| self.is_refused(it));
+        // A protocol such as FTP uses another port for each transfer. An attached client is no scanner.
+        let attempts = |one: &DirectCount| match self.attached(one.from) {
+            Some(_) => refused().filter(|it| it.from == one.from).map(|it| it.count).sum(),
+            None => one.count,
+        };
+        let refused = refused().filter(|it| attempts(it) >= REFUSALS_MIN);
         let known = refused.filter(|it| is_private(it.from) || self.attached(it.from).is_some());
         let DirectCount { from, port, is_udp, .. } = known.max_by_key(|it| it.count)?;
         let client = self.attached(*from);
@@ -161,6 +167,18 @@ mod tests {
             let fix = DirectClients::all(&listing).next().unwrap().refusal().map(|it| it.fix);
             assert_eq!(fix.is_some(), want.is_some(), "{from} {port}: {fix:?}");
             assert!(fix.unwrap_or_default().contains(want.unwrap_or_default()), "{from} {port}");
+        }
+    }
+
+    #[test]
+    fn refusals_at_changing_ports_add_up_for_an_attached_client() {
+        for (from, is_reported) in [("10.0.0.2", true), ("10.0.0.9", false)] {
+            let mut listing = listing(from, "tcp", 40_000, 1);
+            let counts = listing.containers[0].direct.as_mut().unwrap();
+            let first = counts[0];
+            counts.extend([40_001, 40_002].map(|port| DirectCount { port, ..first }));
+            let refusal = DirectClients::all(&listing).next().unwrap().refusal();
+            assert_eq!(refusal.is_some(), is_reported, "{from}");
         }
     }
 

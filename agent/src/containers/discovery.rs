@@ -17,6 +17,7 @@ use super::proc_net::TcpSocket;
 
 /// A closed connection stays in the kernel's table for a minute, so short ones are seen too.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const UNEXPLAINED_MAX: usize = 65_536;
 const COMPOSE: &str = "com.docker.compose";
 
 /// A running container with a network of its own.
@@ -33,8 +34,17 @@ struct Running {
     udp_ports: BTreeSet<u16>,
 }
 
-/// The index of a caller, that of its callee, and the callee's port.
-type Calls = BTreeSet<(usize, usize, u16)>;
+/// The index of a container, and its port.
+type End = (usize, u16);
+
+/// The connections between the containers.
+#[derive(Debug, Default)]
+struct Connections {
+    /// The index of a caller, that of its callee, and the callee's port.
+    calls: BTreeSet<(usize, usize, u16)>,
+    /// Those with no known listener, which was open only for that connection.
+    unexplained: BTreeSet<[End; 2]>,
+}
 
 /// Watches the containers of `platform` for `duration`. Returns the proposed files by name.
 ///
@@ -44,7 +54,7 @@ pub async fn discover(
     platform: ContainerPlatform, grant: &Grant, duration: Duration,
 ) -> io::Result<BTreeMap<String, String>> {
     let mut all = running(platform, grant).await.map_err(io::Error::other)?;
-    let (mut calls, started_at) = (Calls::new(), Instant::now());
+    let (mut seen, started_at) = (Connections::default(), Instant::now());
     loop {
         for index in 0..all.len() {
             let pid = all[index].pid;
@@ -54,11 +64,11 @@ pub async fn discover(
                 let text = names.map(|name| read(name).unwrap_or_default()).concat();
                 Vec::from_iter(text.lines().filter_map(TcpSocket::parse))
             });
-            observe(&mut all, index, &tcp, &mut calls);
+            observe(&mut all, index, &tcp, &mut seen);
             all[index].udp_ports.extend(udp.iter().filter_map(udp_server_port));
         }
         if started_at.elapsed() >= duration {
-            return propose(&all, &calls).map_err(io::Error::other);
+            return propose(&all, &seen).map_err(io::Error::other);
         }
         sleep(SAMPLE_EVERY).await;
     }
@@ -83,16 +93,53 @@ async fn running(platform: ContainerPlatform, grant: &Grant) -> Result<Vec<Runni
 }
 
 /// Notes the `sockets` of the container at `index`. Pure.
-fn observe(all: &mut [Running], index: usize, sockets: &[TcpSocket], calls: &mut Calls) {
+fn observe(all: &mut [Running], index: usize, sockets: &[TcpSocket], seen: &mut Connections) {
     let listening = sockets.iter().filter(|it| it.remote.is_none() && !it.local.ip().is_loopback());
     all[index].ports.extend(listening.map(|socket| socket.local.port()));
+    let mut open = std::mem::take(&mut seen.unexplained);
     for TcpSocket { local, remote } in sockets {
         let Some(remote) = remote else { continue };
         let other = all.iter().position(|other| other.addresses.contains(&remote.ip()));
         let Some(other) = other.filter(|other| *other != index) else { continue };
-        let ways = [(other, index, local.port()), (index, other, remote.port())];
-        calls.extend(ways.into_iter().find(|(_, callee, port)| all[*callee].ports.contains(port)));
+        let (own, other) = ((index, local.port()), (other, remote.port()));
+        open.insert([own.min(other), own.max(other)]);
     }
+    for [first, second] in open {
+        let mut ways = [(first.0, second), (second.0, first)].into_iter();
+        if let Some((caller, (callee, port))) = ways.find(|(_, to)| all[to.0].ports.contains(&to.1))
+        {
+            seen.calls.insert((caller, callee, port));
+        } else if seen.unexplained.len() < UNEXPLAINED_MAX {
+            seen.unexplained.insert([first, second]);
+        }
+    }
+}
+
+impl Connections {
+    /// Returns the caller and the listener of each connection to a port that was open only for it.
+    /// A client learns of such a port in a call, as in passive FTP. In active FTP, the server
+    /// connects back from a privileged port.
+    fn passing(&self) -> impl Iterator<Item = (usize, End)> {
+        self.unexplained.iter().map(|&[first, second]| {
+            let likelihood = |from: End, to: End| {
+                let calls = self.calls.range((from.0, to.0, 0)..=(from.0, to.0, u16::MAX));
+                (from.1 < 1_024 && to.1 >= 1_024, calls.count() > 0, to.1 < from.1)
+            };
+            match likelihood(first, second) > likelihood(second, first) {
+                true => (first.0, second),
+                false => (second.0, first),
+            }
+        })
+    }
+}
+
+/// Explains why `service` must stay open. Its `ports` are only a sample of their range.
+fn passing_note(service: &ServiceName, ports: &BTreeSet<u16>) -> Option<String> {
+    let (first, last) = ports.first().zip(ports.last())?;
+    Some(format!(
+        "{service} opens ports for single connections, as FTP does (seen: {first} to {last}).\n  \
+         Keep its label mesh.plaintext until you have added their whole range to mesh.ports.\n"
+    ))
 }
 
 /// Returns the port of a UDP `socket` that is neither connected nor at a port for clients.
@@ -162,16 +209,28 @@ impl Running {
     }
 }
 
-/// Returns a Compose file for each project, a label file for each other container, and rules. Pure.
+/// Returns a Compose file for each project, a label file for each other container, rules and notes.
+/// Pure.
 fn propose(
-    all: &[Running], calls: &Calls,
+    all: &[Running], seen: &Connections,
 ) -> Result<BTreeMap<String, String>, serde_norway::Error> {
     let services = Vec::from_iter(all.iter().map(|one| one.service(all)));
     let (mut files, mut projects) = (BTreeMap::new(), BTreeMap::<&str, Value>::new());
     let mut callers = BTreeMap::<&ServiceName, BTreeSet<&str>>::new();
+    let mut passing = BTreeMap::<&ServiceName, BTreeSet<u16>>::new();
+    for (caller, (callee, port)) in seen.passing() {
+        let Some((caller, service)) = services[caller].as_ref().zip(services[callee].as_ref())
+        else {
+            continue;
+        };
+        callers.entry(service).or_default().insert(caller.as_str());
+        passing.entry(service).or_default().insert(port);
+    }
+    let notes = String::from_iter(passing.iter().filter_map(|it| passing_note(it.0, it.1)));
+    files.extend((!notes.is_empty()).then(|| ("notes.txt".to_owned(), notes)));
     for (one, service) in all.iter().zip(&services) {
         let Some(service) = service else { continue };
-        let incoming = calls.iter().filter(|call| services[call.1].as_ref() == Some(service));
+        let incoming = seen.calls.iter().filter(|call| services[call.1].as_ref() == Some(service));
         let dependents = (0..all.len()).filter(|at| all[*at].depends_on(one));
         let dependents = dependents.filter(|_| !one.ports.is_empty());
         for caller in incoming.clone().map(|call| call.0).chain(dependents) {
@@ -211,6 +270,35 @@ mod tests {
 
     use super::*;
 
+    fn socket(local: &str, remote: &str) -> TcpSocket {
+        TcpSocket { local: local.parse().unwrap(), remote: remote.parse().ok() }
+    }
+
+    #[test]
+    fn ports_for_single_connections_are_noted_for_their_listener() {
+        let noted = |own: u16, other: u16| {
+            let mut all = [(1, "client"), (2, "ftp")].map(|(last, name)| Running {
+                name: name.into(),
+                addresses: vec![[10, 0, 0, last].into()],
+                ..Running::default()
+            });
+            let dialed =
+                |own, other| socket(&format!("10.0.0.1:{own}"), &format!("10.0.0.2:{other}"));
+            let mut seen = Connections::default();
+            // The client is read before the server's listener is known.
+            observe(&mut all, 0, &[dialed(33_000, 21), dialed(own, other)], &mut seen);
+            observe(&mut all, 1, &[socket("0.0.0.0:21", "")], &mut seen);
+            let mut files = propose(&all, &seen).unwrap();
+            assert!(files["policy.toml"].contains("[[allow.ftp]]\nfrom = [\"client\"]"));
+            files.remove("notes.txt").unwrap_or_default()
+        };
+        assert_eq!(noted(33_001, 21), "");
+        let passive = noted(33_001, 50_000);
+        assert!(passive.starts_with("ftp opens") && passive.contains("50000"), "{passive}");
+        let active = noted(33_001, 20);
+        assert!(active.starts_with("client opens") && active.contains("33001"), "{active}");
+    }
+
     #[test]
     fn calls_and_dependencies_become_rules() {
         let running = |last: u8, project: &str, service: &str, needs: &str| {
@@ -218,10 +306,6 @@ mod tests {
             let labels = labels.map(|(key, text)| (format!("{COMPOSE}.{key}"), text.to_owned()));
             let addresses = vec![[10, 0, 0, last].into()];
             Running { labels: labels.into(), addresses, ..Running::default() }
-        };
-        let socket = |local: &str, remote: &str| TcpSocket {
-            local: local.parse().unwrap(),
-            remote: remote.parse().ok(),
         };
         let mut all = [
             running(1, "shop", "db", ""),
@@ -239,15 +323,15 @@ mod tests {
             socket("127.0.0.11:3", ""),
             socket("10.0.0.1:5432", "10.0.0.4:40000"),
         ];
-        let mut calls = Calls::new();
-        observe(&mut all, 0, &sockets, &mut calls);
+        let mut seen = Connections::default();
+        observe(&mut all, 0, &sockets, &mut seen);
         let udp = [
             ("0.0.0.0:8125", "0.0.0.0:0"),
             ("0.0.0.0:40000", "0.0.0.0:0"),
             ("10.0.0.1:9", "10.0.0.2:53"),
         ];
         all[0].udp_ports.extend(udp.iter().filter_map(|it| udp_server_port(&socket(it.0, it.1))));
-        let files = propose(&all, &calls).unwrap();
+        let files = propose(&all, &seen).unwrap();
         assert_eq!(files["policy.toml"], "[[allow.shop-db]]\nfrom = [\"job\", \"my-app\"]\n");
         assert_eq!(files["job.labels"], "mesh.plaintext=permissive\nmesh.service=job\n");
         let shop: Value = serde_norway::from_str(&files["compose.shop.yaml"]).unwrap();
