@@ -61,8 +61,10 @@ pub(super) async fn run() -> Result<(), String> {
     let config = agent_config()?;
     telemetry::init_at(config.log_format, &config.log).map_err(|error| error.to_string())?;
     mesh_net::open_files::raise();
-    let listener = listen().map_err(|error| format!("cannot listen: {}", Chain(&*error)))?;
-    let table = ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config)).await?;
+    let (socket, stored) = inherit();
+    let listener = listen(socket).map_err(|error| format!("cannot listen: {}", Chain(&*error)))?;
+    let agent = AgentAddresses::of(&config);
+    let table = ContainerTable::restore(&config.services_dir, agent, stored).await?;
     let helper = Arc::new(Helper { table, agent_socket: config.socket });
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let (table, reviewed) = (&helper.table, Notify::new());
@@ -93,10 +95,17 @@ impl AgentAddresses {
     }
 }
 
-/// Takes the socket that systemd passes, or else opens one.
-fn listen() -> Result<UnixListener, Box<dyn std::error::Error>> {
-    let is_activated = std::env::var_os("LISTEN_FDS").is_some();
-    let listener = match mesh_sys::inherited::take(is_activated.into()).pop() {
+/// Takes what systemd passes: the socket, and then the stored networks with their names.
+fn inherit() -> (Option<OwnedFd>, Vec<(String, OwnedFd)>) {
+    let [count, names] =
+        ["LISTEN_FDS", "LISTEN_FDNAMES"].map(|name| std::env::var(name).unwrap_or_default());
+    let mut fds = mesh_sys::inherited::take(count.parse().unwrap_or(0)).into_iter();
+    (fds.next(), names.split(':').skip(1).map(str::to_owned).zip(fds).collect())
+}
+
+/// Listens on the `inherited` socket, or else opens one.
+fn listen(inherited: Option<OwnedFd>) -> Result<UnixListener, Box<dyn std::error::Error>> {
+    let listener = match inherited {
         Some(socket) => socket.into(),
         None => crate::admin::socket::bind(&helper_path(), &Default::default())?.try_clone()?,
     };

@@ -108,6 +108,7 @@ def joining(host: ContainerHost) -> None:
     rules = host.sh("cat shop/proposal/policy.toml")
     want = '[[allow.app]]\nfrom = ["front"]\n\n[[allow.db]]\nfrom = ["app"]'
     expect(rules == want, f"it proposes {rules}")
+    passing_ports(host)
     host.sh("mesh agent containers install docker")
     more = "\n[service.app]\nprotocol = 'http'\n[[allow.app]]\nfrom = ['job']\n"
     host.write("/root/policy.toml", f"{host.sh('cat policy.toml')}\n{rules}{more}")
@@ -123,6 +124,17 @@ def joining(host: ContainerHost) -> None:
     client = f"{host.address_of('outsider')} "
     adoption = "mesh status --adoption"
     eventually("the plaintext client is listed", 40, lambda: client in host.attempt(adoption))
+    report = host.attempt(adoption)
+    expect("closed" not in report, f"an open service is shown as closed: {report}")
+
+
+def passing_ports(host: ContainerHost) -> None:
+    """Discovery notes a port that was open for one connection, as in passive FTP."""
+    host.sh("docker exec -d shop-db-1 nc -l -p 40123 -e echo once")
+    fetch = "docker exec shop-app-1 nc db 40123"
+    eventually("the transfer", 20, lambda: host.attempt(fetch) == "once")
+    said = host.sh("mesh agent containers discover docker --for 1s")
+    expect("db opens ports for single connections" in said, f"it proposes {said}")
 
 
 def closing(host: ContainerHost) -> None:
@@ -275,7 +287,9 @@ def last_bytes(host: ContainerHost) -> None:
     host.sh(f"systemd-run -q {inside} python3 /srv/flood")
     host.healthy("sick-tcp", 1)
     receive = f"nsenter -t {pid} -n socat -T 40 -u TCP:{host.address_of('flood')}:8080 -"
-    ended = "while [ ! -s /srv/flooded ]; do sleep 0.1; done; docker kill flood >/dev/null; sleep 4"
+    # The helper that routes those bytes is not the one that has attached the container.
+    ended = "while [ ! -s /srv/flooded ]; do sleep 0.1; done; docker kill flood >/dev/null"
+    ended += "; systemctl kill -s KILL mesh-containers; sleep 4"
     size = host.sh(f"{receive} | ({ended}; wc -c)")
     expect(size == host.sh("cat /srv/flooded"), f"only {size} bytes have arrived")
     host.healthy("sick-tcp", 0)

@@ -64,6 +64,7 @@ def network_is_reused(host: ContainerHost) -> None:
     host.sh("podman run --rm --network ns:/run/netns/own -l mesh.service=job box true")
     tables = "ip netns exec own nft list tables"
     expect("mesh_container" in host.sh(tables), "the container was not attached")
+    host.sh("systemctl restart mesh-containers")
     eventually("its rules are removed", 60, lambda: "mesh_container" not in host.sh(tables))
     host.sh("ip netns delete own")
 

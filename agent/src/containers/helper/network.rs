@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
@@ -54,6 +54,12 @@ pub(super) fn inode_at(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|found| found.ino())
 }
 
+impl AsFd for Network {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
 impl Network {
     pub(super) fn of_host() -> io::Result<Self> {
         let host = Arc::new(File::open("/proc/self/ns/net")?);
@@ -63,7 +69,11 @@ impl Network {
 
     /// Opens another namespace.
     pub(super) fn open(&self, path: &Path) -> io::Result<Self> {
-        let file = File::open(path)?;
+        self.with_file(File::open(path)?)
+    }
+
+    /// Returns the namespace that `file` is.
+    pub(super) fn with_file(&self, file: File) -> io::Result<Self> {
         let (inode, queue_turn) = (file.metadata()?.ino(), Arc::default());
         Ok(Self { inode, file: Arc::new(file), host: self.host.clone(), queue_turn })
     }

@@ -3,6 +3,7 @@
 //! A container whose claim is no longer granted loses its listeners and keeps its rules, so it is cut
 //! off and never open. A new helper gives each container new listeners.
 
+mod kept;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use kept::KeptNetworks;
 use mesh_core::catalog::ContainerPlatform;
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::InstanceId;
@@ -62,15 +64,7 @@ struct TableState {
     host_addresses: BTreeSet<IpAddr>,
     faults: BTreeMap<String, (String, String)>,
     neighbors: Arc<Neighbors>,
-    abandoned: Vec<Abandoned>,
-}
-
-/// The network of a container that is no longer listed.
-struct Abandoned {
-    network: Network,
-    ended_at: Instant,
-    /// Whether it is a CNI sandbox, whose other containers may still run.
-    is_pod: bool,
+    kept: KeptNetworks,
 }
 
 struct Entry {
@@ -97,16 +91,17 @@ struct RulesUpdate {
 }
 
 impl ContainerTable {
-    /// Starts from the records of the previous helper. The first review loads their rules.
+    /// Starts from the records and `stored` networks of the previous helper. The first review loads
+    /// their rules.
     pub(super) async fn restore(
-        services_dir: &Path, agent: AgentAddresses,
+        services_dir: &Path, agent: AgentAddresses, stored: Vec<(String, OwnedFd)>,
     ) -> Result<Self, String> {
         let host = Network::of_host()
             .map_err(|error| format!("cannot open the host's network: {error}"))?;
         crate::identity::private_dir(Path::new(RECORDS_DIR))
             .map_err(|error| format!("cannot create {RECORDS_DIR}: {error}"))?;
-        let mut state =
-            TableState { grants: Grants::read(services_dir), agent, ..TableState::default() };
+        let (grants, kept) = (Grants::read(services_dir), KeptNetworks::restore(&host, stored));
+        let mut state = TableState { grants, agent, kept, ..TableState::default() };
         for path in
             std::fs::read_dir(RECORDS_DIR).into_iter().flatten().flatten().map(|it| it.path())
         {
@@ -274,8 +269,7 @@ impl ContainerTable {
         if self.lock().entries.values().any(|entry| is_gone(entry) || has_lingered(entry)) {
             self.change(|state| {
                 state.entries.values_mut().filter(|entry| is_gone(entry)).for_each(Entry::end);
-                let dropped = state.entries.extract_if(.., |_, entry| has_lingered(entry));
-                state.abandoned.extend(dropped.filter_map(|(_, entry)| entry.into_abandoned()));
+                state.entries.retain(|_, entry| !has_lingered(entry));
             });
         }
     }
@@ -290,6 +284,7 @@ impl ContainerTable {
         self.change(|state| state.entries = kept);
         for entry in released.values() {
             entry.delete_record();
+            self.lock().kept.remove(entry.network.inode);
             if entry.network.inode != self.host.inode {
                 let _ended = entry.network.load(&rules::removal()).await;
             }
@@ -365,7 +360,11 @@ impl ContainerTable {
             let mut state = self.lock();
             let Some(entry) = state.entries.get_mut(key) else { break result };
             match result {
-                Ok(()) => (entry.script, entry.neighbors) = (update.script, update.neighbors),
+                Ok(()) => {
+                    (entry.script, entry.neighbors) = (update.script, update.neighbors);
+                    // From now on, direct connections are counted.
+                    entry.record.listed.direct.get_or_insert_default();
+                }
                 // Only its neighbors were to change, but another program has changed the table.
                 Err(_) if std::mem::take(&mut entry.script) == update.script => continue,
                 Err(_) => {}
@@ -410,7 +409,7 @@ impl ContainerTable {
     /// Decides on the claim of `key`, and opens its sockets. Returns the rules, if they must be loaded.
     fn prepare(&self, state: &mut TableState, key: &str) -> Result<Option<RulesUpdate>, String> {
         let judged = self.judge(state, key);
-        let TableState { entries, agent, host_addresses, neighbors, .. } = state;
+        let TableState { entries, agent, host_addresses, neighbors, kept, .. } = state;
         let entry = entries.get_mut(key).ok_or("the container has ended")?;
         let (claim, grant) = judged.inspect_err(|error| entry.refuse(error))?;
         let Record { listed, proof, .. } = &mut entry.record;
@@ -423,6 +422,7 @@ impl ContainerTable {
             none => {
                 let sockets = none.insert(entry.network.listen(|port| claim.listens_on(port))?);
                 listed.attachment = Ok(Attachment::Listeners(mesh_net::clock::now().0));
+                kept.insert(&entry.network, listed.platform().uses_cni());
                 sockets
             }
         };
@@ -514,9 +514,8 @@ impl TableState {
 
     /// Returns the network `inode`, if a container has it or had it a moment ago.
     fn network(&self, inode: u64) -> Option<&Network> {
-        let abandoned = self.abandoned.iter().map(|old| &old.network);
-        let mut all = self.entries.values().map(|entry| &entry.network).chain(abandoned);
-        all.find(|network| network.inode == inode)
+        let mut all = self.entries.values().map(|entry| &entry.network);
+        all.find(|network| network.inode == inode).or_else(|| self.kept.get(inode))
     }
 
     fn running(&mut self, id: &str) -> Option<&mut Entry> {
@@ -595,11 +594,6 @@ impl Entry {
     fn end(&mut self) {
         (self.record.listed.phase, self.ended_at) = (Phase::Ended, Some(Instant::now()));
         self.delete_record();
-    }
-
-    fn into_abandoned(self) -> Option<Abandoned> {
-        let (ended_at, is_pod) = (self.ended_at?, self.record.listed.platform().uses_cni());
-        self.sockets.map(|_| Abandoned { network: self.network, ended_at, is_pod })
     }
 
     fn save(&self) {

@@ -115,7 +115,8 @@ impl TransportCounts {
             (false, false) => "not counted",
             _ if !self.unverified.is_empty() => "unverified",
             (true, _) => "none",
-            (false, true) if self.is_hosted => "closed",
+            // No agent probes a container. Its counts arrive with its first calls at the latest.
+            (false, true) if self.is_hosted && self.mtls + self.same_host > 0 => "closed",
             (false, true) => "-",
         };
         word.to_owned()

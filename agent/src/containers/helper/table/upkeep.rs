@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::{Abandoned, ContainerTable, Entry, RECORD_BYTES_MAX, TableState};
+use super::{ContainerTable, Entry, RECORD_BYTES_MAX, TableState};
 use crate::containers::helper::probers;
 use crate::containers::protocol::DirectCount;
 use crate::containers::rules::{self, KUBELET_TABLE};
@@ -22,8 +22,6 @@ use crate::containers::{cni, direct};
 /// How often the helper looks for containers that have ended, and in how many steps for all else.
 const TICK: Duration = Duration::from_millis(500);
 const TICKS_PER_REVIEW: u32 = 4;
-/// How long an engine may take to remove the interfaces of a container that has ended.
-const TEARDOWN_MAX: Duration = Duration::from_secs(20);
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// Where runtimes keep the result of each CNI call.
 const CNI_RESULTS_DIR: &str = "/var/lib/cni/results";
@@ -39,7 +37,7 @@ impl ContainerTable {
         let ends = async {
             loop {
                 self.forget_ended();
-                self.restore_abandoned().await;
+                self.leave_unused_networks().await;
                 sleep(TICK).await;
             }
         };
@@ -74,29 +72,19 @@ impl ContainerTable {
         tokio::join!(ends, reviews, neighbors, counts);
     }
 
-    /// Lets the sockets of ended containers send their last bytes to the agent. Those connections
-    /// are on loopback, but lose their routes when the engine removes the container's interfaces.
-    /// A network that keeps its interfaces is the user's own, and loses the container's rules.
-    async fn restore_abandoned(&self) {
-        if self.lock().abandoned.is_empty() {
+    async fn leave_unused_networks(&self) {
+        let used = |state: &TableState| {
+            BTreeSet::from_iter(state.entries.values().map(|it| it.network.inode))
+        };
+        let inodes = used(&self.lock());
+        if !self.lock().kept.has_unused(|inode| inodes.contains(&inode)) {
             return;
         }
         let _loading = self.loading.lock().await;
-        let due = {
-            let TableState { abandoned, entries, .. } = &mut *self.lock();
-            // Podman restarts a container in the same network.
-            abandoned
-                .retain(|old| entries.values().all(|it| it.network.inode != old.network.inode));
-            Vec::from_iter(abandoned.extract_if(.., |old| {
-                old.ended_at.elapsed() >= TEARDOWN_MAX || old.network.addresses().is_empty()
-            }))
-        };
-        for Abandoned { network, is_pod, .. } in due {
-            if network.addresses().is_empty() {
-                network.route_all_to_loopback().await;
-            } else if !is_pod && let Err(error) = network.load(&rules::removal()).await {
-                tracing::error!("cannot remove the rules of a container that has ended: {error}");
-            }
+        let inodes = used(&self.lock());
+        let due = self.lock().kept.take_due(|inode| inodes.contains(&inode));
+        for network in due {
+            network.leave().await;
         }
     }
 
