@@ -60,6 +60,8 @@ def cluster_ips(fleet: Fleet) -> None:
         eventually("front calls api as front", 30, lambda: in_pod(kube, "front", ask) == "front")
         kube.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
         kube.sh("kubectl rollout restart deploy/api; kubectl rollout status deploy/api", 200)
+        ending = "kubectl get pods -o jsonpath='{..deletionTimestamp}'"
+        eventually("the old pods have ended", 120, lambda: not kube.sh(ending))
         before = passed()
         eventually("the load goes on", 20, lambda: passed() > before + 20)
         failed = [line for line in load(kube)[first:] if line != "ok"]
