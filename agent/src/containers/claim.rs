@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_core::hostfile::{self, CheckKind, InstanceDefinition};
-use mesh_core::intercept::Plaintext;
+use mesh_core::intercept::{Plaintext, Ports};
 use mesh_core::name::{InstanceId, ServiceName};
 use toml::{Table, Value};
 
@@ -27,7 +27,7 @@ pub(super) struct Claim {
     /// The upstreams that have an address in the container.
     pub(super) addresses: BTreeMap<SocketAddr, ServiceName>,
     /// The ports of `direct_ports` that are open only for UDP.
-    pub(super) udp_ports: Vec<u16>,
+    pub(super) udp_ports: Vec<Ports>,
     /// Whether neighbors may connect to any port.
     pub(super) is_open: bool,
     /// Whether attached neighbors use the mesh also at its open ports.
@@ -108,13 +108,18 @@ impl Claim {
         ports.flat_map(move |port| addresses.iter().map(move |ip| SocketAddr::new(*ip, port)))
     }
 
+    /// Returns whether `port` is open only for UDP.
+    pub(super) fn has_udp_port(&self, port: u16) -> bool {
+        self.udp_ports.iter().any(|ports| ports.contains(port))
+    }
+
     /// Returns whether the application has declared `port` for anything.
     pub(super) fn listens_on(&self, port: u16) -> bool {
         let InstanceDefinition { file, options } = &self.instance;
         file.port == port
             || options.attributes.has_port(port)
             || options.direct_ports.contains(&port)
-            || self.udp_ports.contains(&port)
+            || self.has_udp_port(port)
             || file.metrics.as_ref().is_some_and(|metrics| metrics.port == port)
             || options.checks.values().any(|check| check.port == Some(port))
     }
@@ -131,9 +136,9 @@ pub(super) fn instance_stem(container: &Container) -> String {
     plain(&container.name, NAME_CHARS)
 }
 
-/// Parses Docker's notation, such as `514/udp`.
-fn udp_port(item: &str) -> Option<u16> {
-    item.trim().strip_suffix("/udp")?.parse().ok().filter(|port| *port != 0)
+/// Parses Docker's notation, such as `514/udp` or `10000-10099/udp`.
+fn udp_port(item: &str) -> Option<Ports> {
+    item.trim().strip_suffix("/udp")?.parse().ok()
 }
 
 fn plain(text: &str, count: usize) -> String {

@@ -161,6 +161,7 @@ fn describe(
         namespace: Some(namespace),
         labels,
         network,
+        user_network: None,
         stop_signal: None,
         pod,
         addresses: ips.filter_map(address).collect(),

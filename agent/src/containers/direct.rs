@@ -112,10 +112,10 @@ impl<'a> DirectClients<'a> {
     }
 
     fn is_refused(&self, count: &DirectCount) -> bool {
-        let Claim { instance, udp_ports, is_open, .. } = &self.claim;
+        let Claim { instance, is_open, .. } = &self.claim;
         !(*is_open
             || instance.options.direct_ports.contains(&count.port)
-            || count.is_udp && udp_ports.contains(&count.port))
+            || count.is_udp && self.claim.has_udp_port(count.port))
     }
 
     fn attached(&self, address: IpAddr) -> Option<&'a ListedContainer> {
@@ -140,7 +140,7 @@ mod tests {
         let element = json!({ "elem": { "val": key, "counter": { "packets": count } } });
         let output = json!({ "nftables": [{ "set": { "elem": [element] } }] });
         let listed = |last: u8| {
-            let container = container(&[("port", "80"), ("direct_ports", "81,83/udp")]);
+            let container = container(&[("port", "80"), ("direct_ports", "81,83-84/udp")]);
             let mut listed = ListedContainer::new(last.to_string(), container, true);
             listed.attachment = Ok(Attachment::Listeners(1));
             listed.interfaces = vec![[10, 0, 0, last].into()];

@@ -219,12 +219,14 @@ fn propose(
     let mut callers = BTreeMap::<&ServiceName, BTreeSet<&str>>::new();
     let mut passing = BTreeMap::<&ServiceName, BTreeSet<u16>>::new();
     for (caller, (callee, port)) in seen.passing() {
-        let Some((caller, service)) = services[caller].as_ref().zip(services[callee].as_ref())
-        else {
+        let Some((from, service)) = services[caller].as_ref().zip(services[callee].as_ref()) else {
             continue;
         };
-        callers.entry(service).or_default().insert(caller.as_str());
-        passing.entry(service).or_default().insert(port);
+        callers.entry(service).or_default().insert(from.as_str());
+        // The two ends of a connection through the mesh have different ports.
+        if ![caller, callee].iter().all(|at| all[*at].labels.contains_key("mesh.service")) {
+            passing.entry(service).or_default().insert(port);
+        }
     }
     let notes = String::from_iter(passing.iter().filter_map(|it| passing_note(it.0, it.1)));
     files.extend((!notes.is_empty()).then(|| ("notes.txt".to_owned(), notes)));

@@ -46,7 +46,8 @@ const COUNT_EVERY: Duration = Duration::from_secs(5);
 const LISTENERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the helper may be away, as it is during an upgrade.
 const FAULT_AFTER: Duration = Duration::from_secs(10);
-/// How long replaced listeners stay open. A new helper loads the rules of one container after another.
+/// How long replaced listeners stay open. A helper that did not inherit them loads the rules of one
+/// container after another.
 const REPLACED_KEPT: Duration = Duration::from_secs(60);
 
 /// What the agent's other parts learn of containers.

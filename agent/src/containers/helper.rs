@@ -4,6 +4,7 @@
 //! enters a container's network namespace only between two awaits.
 
 mod engines;
+mod fd_store;
 mod grants;
 mod handshakes;
 mod network;
@@ -61,7 +62,7 @@ pub(super) async fn run() -> Result<(), String> {
     let config = agent_config()?;
     telemetry::init_at(config.log_format, &config.log).map_err(|error| error.to_string())?;
     mesh_net::open_files::raise();
-    let (socket, stored) = inherit();
+    let (socket, stored) = fd_store::inherit();
     let listener = listen(socket).map_err(|error| format!("cannot listen: {}", Chain(&*error)))?;
     let agent = AgentAddresses::of(&config);
     let table = ContainerTable::restore(&config.services_dir, agent, stored).await?;
@@ -93,14 +94,6 @@ impl AgentAddresses {
             instance_port: config.consul_http.map(|_| config.instance_port()),
         }
     }
-}
-
-/// Takes what systemd passes: the socket, and then the stored networks with their names.
-fn inherit() -> (Option<OwnedFd>, Vec<(String, OwnedFd)>) {
-    let [count, names] =
-        ["LISTEN_FDS", "LISTEN_FDNAMES"].map(|name| std::env::var(name).unwrap_or_default());
-    let mut fds = mesh_sys::inherited::take(count.parse().unwrap_or(0)).into_iter();
-    (fds.next(), names.split(':').skip(1).map(str::to_owned).zip(fds).collect())
 }
 
 /// Listens on the `inherited` socket, or else opens one.

@@ -44,13 +44,27 @@ impl RuntimeState {
         std::fs::read_link(format!("/proc/{}/ns/net", self.pid)).ok()
     }
 
-    /// Returns whether it joins the network namespace of another container that has its own.
-    fn is_guest(&self) -> bool {
+    /// Returns the path of the network namespace that it joins.
+    fn network_path(&self) -> Option<String> {
         let spec: serde_json::Value =
             read_json(&self.bundle.join("config.json")).unwrap_or_default();
         let mut namespaces = spec["linux"]["namespaces"].as_array().into_iter().flatten();
         let path = namespaces.find(|it| it["type"] == "network").and_then(|it| it["path"].as_str());
-        path.is_some_and(|path| path.starts_with("/proc/")) && !self.is_on_host()
+        path.map(str::to_owned)
+    }
+
+    /// Returns whether it joins the network namespace of another container that has its own.
+    fn is_guest(&self) -> bool {
+        self.network_path().is_some_and(|path| path.starts_with("/proc/")) && !self.is_on_host()
+    }
+
+    /// Returns the namespace that it joins, unless Podman has made that. Podman's end in a UUID.
+    fn user_network(&self) -> Option<PathBuf> {
+        let is_podmans = |path: &str| {
+            let parts = path.rsplit('-').take(5).map(str::len);
+            parts.eq([12, 4, 4, 4, 8])
+        };
+        self.network_path().filter(|path| !path.is_empty() && !is_podmans(path)).map(PathBuf::from)
     }
 
     /// Returns whether a process of another container is in its network, which is not the host's.
@@ -188,6 +202,7 @@ async fn podman_container(
         (actor.attributes.get("name").cloned(), actor.attributes.get("image").cloned());
     let container = Container {
         network: format!("/proc/{}/ns/net", state.pid).into(),
+        user_network: state.user_network(),
         stop_signal: Some(stop_signal(signal.map_or("", String::as_str))),
         ..Container::new(
             platform,

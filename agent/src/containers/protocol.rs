@@ -55,6 +55,8 @@ pub(super) struct Container {
     pub(super) labels: Labels,
     /// A file that stands for its network namespace while it runs.
     pub(super) network: PathBuf,
+    /// The lasting path of that namespace, if a user has made it.
+    pub(super) user_network: Option<PathBuf>,
     /// The signal with which its engine stops it.
     pub(super) stop_signal: Option<u32>,
     /// The UID of its pod in Kubernetes.
@@ -79,6 +81,7 @@ impl Container {
             namespace,
             labels,
             network,
+            user_network: None,
             stop_signal,
             pod,
             addresses,

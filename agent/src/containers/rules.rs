@@ -24,6 +24,8 @@ const KUBELET_TTL: u8 = 255;
 const SYN: &str = "tcp flags & (syn | ack) == syn";
 /// How many clients and ports a container counts at once, and for how long after the last attempt.
 const COUNTS: &str = "size 256; flags dynamic, timeout; timeout 2m;";
+/// How many UDP requests may await a reply from another port, and for how long.
+const ASKED: &str = "size 16384; flags dynamic, timeout; timeout 30s;";
 const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 /// The agent's settings that a container's rules depend on.
@@ -109,6 +111,12 @@ pub(super) fn removal() -> String {
     format!("table {TABLE}\ndelete table {TABLE}\n")
 }
 
+/// Returns a script after which a container's table leaves all new connections alone.
+pub(super) fn opening() -> String {
+    let empty = |name| format!("add chain {TABLE} {name}\nflush chain {TABLE} {name}\n");
+    format!("table {TABLE}\n{}", ["queries", "outbound", "inbound", "closed"].map(empty).concat())
+}
+
 /// Returns a script that closes all ports of a container, whatever else its table says.
 pub(super) fn closing() -> String {
     let lines = ["type filter hook input priority -9; policy accept;", "iif lo accept"];
@@ -168,6 +176,7 @@ impl ContainerRules<'_> {
                 ],
             ),
             chain("hold", self.hold()),
+            chain("asking", asking()),
             neighbor_replies(),
             chain("inbound", self.inbound()),
         ];
@@ -175,7 +184,8 @@ impl ContainerRules<'_> {
             let address = format!("type ipv{version}_addr");
             format!(
                 "\tset neighbors{version} {{ {address} . inet_service; }}\n\
-                 \tset direct{version} {{ {address} . inet_proto . inet_service; {COUNTS} }}\n"
+                 \tset direct{version} {{ {address} . inet_proto . inet_service; {COUNTS} }}\n\
+                 \tset asked{version} {{ {address} . inet_service; {ASKED} }}\n"
             )
         });
         let script =
@@ -271,6 +281,7 @@ impl ContainerRules<'_> {
             ));
         }
         for (version, family) in [(4, "ip"), (6, "ip6")] {
+            lines.push(format!("{family} saddr . udp dport @asked{version} accept"));
             let key = format!("{family} saddr . meta l4proto . th dport");
             for first in [SYN, "meta pkttype host meta l4proto udp ct state new"] {
                 let packets = format!("iif != lo meta nfproto ipv{version} {first}");
@@ -291,6 +302,17 @@ impl ContainerRules<'_> {
         lines.extend(rejections());
         lines
     }
+}
+
+/// Returns the chain that notes the UDP requests of client sockets. A server may reply from another
+/// port, as in TFTP. A resolver never does.
+fn asking() -> Vec<String> {
+    let request = "oif != lo udp sport >= 32768 udp dport != 53 ct state new";
+    let rules = [(4, "ip"), (6, "ip6")].map(|(version, ip)| {
+        format!("{request} update @asked{version} {{ {ip} daddr . udp sport }}")
+    });
+    let hook = "type filter hook output priority 0; policy accept;".to_owned();
+    [hook].into_iter().chain(rules).collect()
 }
 
 /// Returns the chains that lead an application's replies back to a socket of the agent that has a

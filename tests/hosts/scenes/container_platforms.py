@@ -56,6 +56,25 @@ except TimeoutError:
     peer.close()
 open("/srv/flooded", "w").write(str(sent))
 """
+# The server replies from a new port, and first sends to the client's next port, which has not asked.
+UDP = """
+import select, socket, sys
+first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+if len(sys.argv) == 1:
+    first.bind(("", 69))
+    first.settimeout(60)
+    ip, port = first.recvfrom(9)[1]
+    second.sendto(b"unasked", (ip, port + 1))
+    second.sendto(b"reply", (ip, port))
+else:
+    first.bind(("", 61000))
+    second.bind(("", 61001))
+    for _ in range(30):
+        first.sendto(b"request", (sys.argv[1], 69))
+        if select.select([first], [], [], 1)[0]:
+            is_open = select.select([second], [], [], 0)[0]
+            sys.exit(print(first.recv(9).decode() + ("" if is_open else ", nothing unasked")))
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -74,6 +93,8 @@ def compose(fleet: Fleet) -> None:
         health(host)
         unhealthy(host)
         senders(host)
+        restart_of_both(host)
+        udp_replies(host)
         last_bytes(host)
         guests(host)
         kept_alive(host)
@@ -293,6 +314,29 @@ def last_bytes(host: ContainerHost) -> None:
     size = host.sh(f"{receive} | ({ended}; wc -c)")
     expect(size == host.sh("cat /srv/flooded"), f"only {size} bytes have arrived")
     host.healthy("sick-tcp", 0)
+
+
+def restart_of_both(host: ContainerHost) -> None:
+    """A call waits while neither the agent nor the helper runs."""
+    call = "docker exec shop-app-1 timeout 60 wget -qO- " + host.address_of("shop-db-1")
+    host.sh("systemctl stop mesh-agent; systemctl restart mesh-containers")
+    said = host.attempt(f"(sleep 2; systemctl start mesh-agent) & {call}:5432/health; wait")
+    expect(said == "ok", f"the call says {said!r}")
+    # The network, and two sockets for each IP version.
+    stored = "systemctl show --value -p NFileDescriptorStore mesh-containers"
+    count = "docker ps -q -f label=mesh.service | wc -l"
+    eventually("no more is stored", 60, lambda: int(host.sh(stored)) == 5 * int(host.sh(count)))
+
+
+def udp_replies(host: ContainerHost) -> None:
+    """A closed container gets a reply from another port, as in TFTP, and nothing unasked."""
+    host.write("/srv/udp", UDP)
+    client, server = (
+        f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')} python3 /srv/udp"
+        for name in ("shop-app-1", "outsider")
+    )
+    said = host.sh(f"{server} & {client} {host.address_of('outsider')}; wait")
+    expect(said == "reply, nothing unasked", f"the client got {said!r}")
 
 
 def guests(host: ContainerHost) -> None:

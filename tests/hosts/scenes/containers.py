@@ -61,11 +61,17 @@ def network_is_reused(host: ContainerHost) -> None:
     host.sh("podman rm -f -t 0 other")
     host.sh("ip netns add own; ip link add out type veth peer in netns own")
     host.sh("ip -n own link set lo up; ip -n own address add 10.92.0.2/24 dev in")
+    host.sh("ip -n own link set in up; ip address add 10.92.0.1/24 dev out; ip link set out up")
     host.sh("podman run --rm --network ns:/run/netns/own -l mesh.service=job box true")
     tables = "ip netns exec own nft list tables"
     expect("mesh_container" in host.sh(tables), "the container was not attached")
     host.sh("systemctl restart mesh-containers")
+    host.sh("podman run -d --name next --network ns:/run/netns/own box")
+    eventually("the next one is open", 60, lambda: host.sh("curl -s 10.92.0.2:8080/health") == "ok")
+    expect("mesh_container" in host.sh(tables), "it was closed until the table was removed")
     eventually("its rules are removed", 60, lambda: "mesh_container" not in host.sh(tables))
+    expect("queue" not in host.sh("ip netns exec own nft list ruleset").lower(), "a rule is left")
+    host.sh("podman rm -f -t 0 next")
     host.sh("ip netns delete own")
 
 

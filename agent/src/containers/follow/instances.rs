@@ -119,7 +119,7 @@ fn closed_port(listed: &ListedContainer) -> Option<Condition> {
     let (container, service) = (&listed.container, listed.service());
     let claim = Claim::of(container, false).ok().filter(|claim| !claim.is_open)?;
     let port = container.published.iter().find(|port| {
-        !claim.instance.options.direct_ports.contains(port) && !claim.udp_ports.contains(port)
+        !claim.instance.options.direct_ports.contains(port) && !claim.has_udp_port(**port)
     })?;
     let message = format!("{container} publishes its port {port}, which the mesh closes");
     Some(Condition::warning(

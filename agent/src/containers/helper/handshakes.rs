@@ -54,10 +54,7 @@ async fn open(network: &Network, action: HoldAction) -> io::Result<HandshakeQueu
     let queue = network.inside(HandshakeQueue::open).map_err(io::Error::other)?;
     if action == HoldAction::Mark {
         for (program, rule) in iptables_hold() {
-            let run = async |verb| {
-                let options = format!("-t mangle {verb} {rule}");
-                network.run(program, &Vec::from_iter(options.split(' ')), "").await
-            };
+            let run = async |verb| network.change_iptables(program, verb, &rule).await;
             let is_missing = run("-C").await.is_err();
             // Some kernels have no IPv6.
             if is_missing

@@ -1,5 +1,6 @@
 //! Does things inside the network namespace of a container.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -19,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::containers::proc_net::{TcpSocket, own_addresses};
-use crate::containers::rules::{ListenerPorts, mark};
+use crate::containers::rules::{ListenerPorts, iptables_hold, mark, removal};
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kernel picks a port at random, and rarely one that the application has declared.
@@ -47,6 +48,25 @@ pub(super) struct ContainerSockets {
     pub(super) ports: Vec<ListenerPorts>,
     /// A TCP listener and a UDP socket for each of `ports`.
     pub(super) fds: Vec<OwnedFd>,
+}
+
+impl ContainerSockets {
+    /// Sorts the `fds` of a previous helper, which come in any order.
+    pub(super) fn restore(fds: Vec<OwnedFd>) -> Option<Self> {
+        let mut sorted = BTreeMap::new();
+        for fd in fds {
+            let address = socket2::SockRef::from(&fd).local_addr().ok()?.as_socket()?;
+            let is_udp = rustix::net::sockopt::socket_type(&fd).ok()? == SocketType::DGRAM;
+            sorted.insert((address.ip(), is_udp), (address.port(), fd));
+        }
+        let ports = sorted.keys().filter(|(_, is_udp)| !is_udp).map(|&(ip, _)| {
+            let (tcp, dns) = (sorted.get(&(ip, false))?.0, sorted.get(&(ip, true))?.0);
+            Some(ListenerPorts { ip, tcp, dns })
+        });
+        let ports: Vec<_> = ports.collect::<Option<_>>()?;
+        let fds = Vec::from_iter(sorted.into_values().map(|(_, fd)| fd));
+        (fds.len() == 2 * ports.len()).then_some(Self { ports, fds })
+    }
 }
 
 /// Returns the number of the namespace at `path`, if that still exists.
@@ -177,6 +197,22 @@ impl Network {
     /// Runs the nftables `script` inside.
     pub(super) async fn load(&self, script: &str) -> Result<(), String> {
         self.run("nft", &["-f", "-"], script).await.map(drop)
+    }
+
+    /// Removes all rules of the mesh.
+    pub(super) async fn remove_rules(&self) -> Result<(), String> {
+        for (program, rule) in iptables_hold() {
+            let _absent = self.change_iptables(program, "-D", &rule).await;
+        }
+        self.load(&removal()).await
+    }
+
+    /// Applies `verb` to the `rule` in the table mangle of `program`.
+    pub(super) async fn change_iptables(
+        &self, program: &str, verb: &str, rule: &str,
+    ) -> Result<(), String> {
+        let options = format!("-t mangle {verb} {rule}");
+        self.run(program, &Vec::from_iter(options.split(' ')), "").await.map(drop)
     }
 
     /// Runs `program` inside, with `script` as its input. Returns the output.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::containers::protocol::{Container, ListedContainer};
+use crate::containers::protocol::{Attachment, Container, ListedContainer};
 
 /// What the helper knows of one run of a container. It lasts until a reboot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,6 +82,12 @@ impl Record {
             ListedContainer::new(format!("{}.{inode}", container.id), container, is_hooked);
         let (image_fault, image_error, proof) = (None, None, new_proof());
         Self { listed, inode, image_fault, image_error, is_unhooked_guest: false, proof }
+    }
+
+    /// Returns the name of its listeners in systemd's store.
+    pub(super) fn sockets_name(&self) -> Option<String> {
+        let Ok(Attachment::Listeners(number)) = self.listed.attachment else { return None };
+        Some(format!("Listeners-{}-{number}", self.inode))
     }
 
     /// The name stays, because the name of the instance derives from it.

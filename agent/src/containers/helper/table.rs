@@ -1,19 +1,19 @@
 //! The containers that claim a service. State kind: *derived*, from records that last until a reboot.
 //!
 //! A container whose claim is no longer granted loses its listeners and keeps its rules, so it is cut
-//! off and never open. A new helper gives each container new listeners.
+//! off and never open. A new helper takes over the listeners that systemd has stored.
 
-mod kept;
+mod kept_networks;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use kept::KeptNetworks;
+use kept_networks::KeptNetworks;
 use mesh_core::catalog::ContainerPlatform;
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::InstanceId;
@@ -24,6 +24,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::fd_store::{self, Stored};
 use super::grants::Grants;
 use super::network::{ContainerSockets, Network, inode_at};
 use super::probers;
@@ -65,6 +66,8 @@ struct TableState {
     faults: BTreeMap<String, (String, String)>,
     neighbors: Arc<Neighbors>,
     kept: KeptNetworks,
+    /// The names of the listeners in systemd's store.
+    stored_sockets: BTreeSet<String>,
 }
 
 struct Entry {
@@ -91,17 +94,19 @@ struct RulesUpdate {
 }
 
 impl ContainerTable {
-    /// Starts from the records and `stored` networks of the previous helper. The first review loads
-    /// their rules.
+    /// Starts from the records of the previous helper, and what that has `stored`. The first review
+    /// loads their rules.
     pub(super) async fn restore(
-        services_dir: &Path, agent: AgentAddresses, stored: Vec<(String, OwnedFd)>,
+        services_dir: &Path, agent: AgentAddresses, mut stored: Stored,
     ) -> Result<Self, String> {
         let host = Network::of_host()
             .map_err(|error| format!("cannot open the host's network: {error}"))?;
         crate::identity::private_dir(Path::new(RECORDS_DIR))
             .map_err(|error| format!("cannot create {RECORDS_DIR}: {error}"))?;
-        let (grants, kept) = (Grants::read(services_dir), KeptNetworks::restore(&host, stored));
-        let mut state = TableState { grants, agent, kept, ..TableState::default() };
+        let (grants, kept) =
+            (Grants::read(services_dir), KeptNetworks::restore(&host, &mut stored));
+        let stored_sockets = stored.keys().cloned().collect();
+        let mut state = TableState { grants, agent, kept, stored_sockets, ..TableState::default() };
         for path in
             std::fs::read_dir(RECORDS_DIR).into_iter().flatten().flatten().map(|it| it.path())
         {
@@ -111,15 +116,10 @@ impl ContainerTable {
                 state.neighbors = Arc::new(serde_json::from_slice(&bytes).unwrap_or_default());
                 continue;
             }
-            let entry = read_bounded(&path, RECORD_BYTES_MAX).ok().and_then(|bytes| {
-                let record: Record = serde_json::from_slice(&bytes).ok()?;
-                let network = host.open(&record.listed.container.network).ok()?;
-                (network.inode == record.inode)
-                    .then(|| Entry { is_decided: true, ..Entry::new(record, network) })
-            });
-            match entry {
-                Some(entry) => drop(state.entries.insert(entry.record.listed.key.clone(), entry)),
-                None => drop(std::fs::remove_file(path)),
+            let bytes = read_bounded(&path, RECORD_BYTES_MAX).unwrap_or_default();
+            let record = serde_json::from_slice(&bytes).ok();
+            if !record.is_some_and(|record| state.restore(&host, record, &mut stored)) {
+                let _absent = std::fs::remove_file(path);
             }
         }
         let keys = Vec::from_iter(state.entries.keys().cloned());
@@ -286,7 +286,7 @@ impl ContainerTable {
             entry.delete_record();
             self.lock().kept.remove(entry.network.inode);
             if entry.network.inode != self.host.inode {
-                let _ended = entry.network.load(&rules::removal()).await;
+                let _ended = entry.network.remove_rules().await;
             }
         }
         self.admit_kubelet(&mut kubelet_script, false).await;
@@ -422,7 +422,7 @@ impl ContainerTable {
             none => {
                 let sockets = none.insert(entry.network.listen(|port| claim.listens_on(port))?);
                 listed.attachment = Ok(Attachment::Listeners(mesh_net::clock::now().0));
-                kept.insert(&entry.network, listed.platform().uses_cni());
+                kept.insert(&entry.network, &listed.container);
                 sockets
             }
         };
@@ -497,12 +497,47 @@ impl ContainerTable {
     fn change<T>(&self, change: impl FnOnce(&mut TableState) -> T) -> T {
         let mut state = self.lock();
         let (result, listing) = (change(&mut state), state.listing());
+        state.store_sockets();
         self.listing.send_if_modified(|current| std::mem::replace(current, listing) != *current);
         result
     }
 }
 
 impl TableState {
+    /// Adds the container of `record`, and returns whether that still runs.
+    fn restore(&mut self, host: &Network, record: Record, stored: &mut Stored) -> bool {
+        let container = &record.listed.container;
+        let open = |path: &Path| host.open(path).ok().filter(|it| it.inode == record.inode);
+        let Some(network) = open(&container.network) else {
+            // systemd stores nothing while the helper is stopped.
+            if let Some(network) = container.user_network.as_deref().and_then(open) {
+                self.kept.insert(&network, container);
+            }
+            return false;
+        };
+        let sockets = record.sockets_name().and_then(|name| stored.remove(&name));
+        let sockets = sockets.and_then(ContainerSockets::restore);
+        let entry = Entry { is_decided: true, sockets, ..Entry::new(record, network) };
+        self.entries.insert(entry.record.listed.key.clone(), entry);
+        true
+    }
+
+    /// Makes systemd hold the open listeners, so that they stay open without a helper or an agent.
+    fn store_sockets(&mut self) {
+        let open = self.entries.values();
+        let open = BTreeMap::from_iter(
+            open.flat_map(|it| it.record.sockets_name().zip(it.sockets.as_ref())),
+        );
+        for name in self.stored_sockets.extract_if(.., |name| !open.contains_key(name)) {
+            fd_store::remove(&name);
+        }
+        for (name, sockets) in open {
+            if self.stored_sockets.insert(name.clone()) {
+                sockets.fds.iter().for_each(|fd| fd_store::add(&name, fd.as_fd()));
+            }
+        }
+    }
+
     /// The next review loads the rules that depend on them.
     fn set_host_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if std::mem::replace(&mut self.host_addresses, addresses) != self.host_addresses {

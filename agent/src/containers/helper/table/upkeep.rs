@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::{ContainerTable, Entry, RECORD_BYTES_MAX, TableState};
+use super::{ContainerTable, Entry, RECORD_BYTES_MAX};
 use crate::containers::helper::probers;
 use crate::containers::protocol::DirectCount;
 use crate::containers::rules::{self, KUBELET_TABLE};
@@ -73,18 +73,16 @@ impl ContainerTable {
     }
 
     async fn leave_unused_networks(&self) {
-        let used = |state: &TableState| {
-            BTreeSet::from_iter(state.entries.values().map(|it| it.network.inode))
+        let used = || {
+            let state = self.lock();
+            let running = state.entries.values().filter(|entry| entry.ended_at.is_none());
+            BTreeSet::from_iter(running.map(|entry| entry.network.inode))
         };
-        let inodes = used(&self.lock());
-        if !self.lock().kept.has_unused(|inode| inodes.contains(&inode)) {
-            return;
-        }
-        let _loading = self.loading.lock().await;
-        let inodes = used(&self.lock());
-        let due = self.lock().kept.take_due(|inode| inodes.contains(&inode));
-        for network in due {
-            network.leave().await;
+        let inodes = used();
+        if self.lock().kept.has_unused(&inodes) {
+            let (_loading, inodes) = (self.loading.lock().await, used());
+            let due = self.lock().kept.take_due(&inodes);
+            due.apply().await;
         }
     }
 
