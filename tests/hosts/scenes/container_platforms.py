@@ -319,8 +319,9 @@ def last_bytes(host: ContainerHost) -> None:
 def restart_of_both(host: ContainerHost) -> None:
     """A call waits while neither the agent nor the helper runs."""
     call = "docker exec shop-app-1 timeout 60 wget -qO- " + host.address_of("shop-db-1")
-    host.sh("systemctl stop mesh-agent; systemctl restart mesh-containers")
-    said = host.attempt(f"(sleep 2; systemctl start mesh-agent) & {call}:5432/health; wait")
+    host.sh("systemctl stop mesh-agent")
+    restart = "sleep 3; systemctl restart mesh-containers; systemctl start mesh-agent"
+    said = host.attempt(f"({restart}) & {call}:5432/health; wait")
     expect(said == "ok", f"the call says {said!r}")
     # The network, and two sockets for each IP version.
     stored = "systemctl show --value -p NFileDescriptorStore mesh-containers"
