@@ -74,7 +74,7 @@ impl<'a> DirectClients<'a> {
             IpAddr::V6(ip) => ip.is_unique_local(),
         };
         let refused = || self.counted().filter(|it| self.is_refused(it));
-        // A protocol such as FTP uses another port for each transfer. An attached client is no scanner.
+        // FTP uses another port for each transfer. An attached client is no scanner.
         let attempts = |one: &DirectCount| match self.attached(one.from) {
             Some(_) => refused().filter(|it| it.from == one.from).map(|it| it.count).sum(),
             None => one.count,

@@ -56,7 +56,7 @@ except TimeoutError:
     peer.close()
 open("/srv/flooded", "w").write(str(sent))
 """
-# The server replies from a new port, and first sends to the client's next port, which has not asked.
+# The server replies from a new port, and first sends to a port that has not asked.
 UDP = """
 import select, socket, sys
 first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))

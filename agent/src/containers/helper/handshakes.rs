@@ -61,7 +61,7 @@ async fn open(network: &Network, action: HoldAction) -> io::Result<HandshakeQueu
                 && let Err(error) = run("-I").await
                 && program == "iptables-nft"
             {
-                return Err(io::Error::other(error));
+                return Err(error);
             }
         }
     }

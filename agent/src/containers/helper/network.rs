@@ -200,19 +200,22 @@ impl Network {
     }
 
     /// Removes all rules of the mesh.
-    pub(super) async fn remove_rules(&self) -> Result<(), String> {
+    pub(super) async fn remove_rules(&self) -> io::Result<()> {
         for (program, rule) in iptables_hold() {
             let _absent = self.change_iptables(program, "-D", &rule).await;
         }
-        self.load(&removal()).await
+        self.load(&removal()).await.map_err(io::Error::other)
     }
 
     /// Applies `verb` to the `rule` in the table mangle of `program`.
     pub(super) async fn change_iptables(
         &self, program: &str, verb: &str, rule: &str,
-    ) -> Result<(), String> {
+    ) -> io::Result<()> {
         let options = format!("-t mangle {verb} {rule}");
-        self.run(program, &Vec::from_iter(options.split(' ')), "").await.map(drop)
+        self.run(program, &Vec::from_iter(options.split(' ')), "")
+            .await
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     /// Runs `program` inside, with `script` as its input. Returns the output.

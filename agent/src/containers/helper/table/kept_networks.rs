@@ -113,7 +113,7 @@ impl Due {
         }
         for kept in self.to_leave {
             if kept.is_torn_down() {
-                // The last bytes go to the agent on loopback, but need a route to the dialed address.
+                // The last bytes are on loopback, but need a route to the dialed address.
                 kept.network.route_all_to_loopback().await;
             } else if kept.owner != Owner::Pod
                 && let Err(error) = kept.network.remove_rules().await
