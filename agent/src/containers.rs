@@ -23,6 +23,7 @@ mod neighbors;
 mod proc_net;
 mod protocol;
 mod rules;
+mod udp_replies;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -108,6 +108,17 @@ impl Claim {
         ports.flat_map(move |port| addresses.iter().map(move |ip| SocketAddr::new(*ip, port)))
     }
 
+    /// Completes a `fix` that adds mesh.direct_ports. Without a grant, that stops the container.
+    pub(super) fn with_grant(&self, fix: String) -> String {
+        let has_label =
+            !self.instance.options.direct_ports.is_empty() || !self.udp_ports.is_empty();
+        if has_label || !fix.contains("mesh.direct_ports") {
+            return fix;
+        }
+        let service = &self.instance.file.service;
+        format!("{fix} (if the host's grant has allow_plaintext, list {service} there first)")
+    }
+
     /// Returns whether `port` is open only for UDP.
     pub(super) fn has_udp_port(&self, port: u16) -> bool {
         self.udp_ports.iter().any(|ports| ports.contains(port))
@@ -241,6 +252,16 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn fix_that_needs_a_grant_says_so() {
+        let fix = |labels: &[(&str, &str)]| {
+            let claim = Claim::of(&container(labels), false).unwrap();
+            claim.with_grant(mesh_core::remedy::open_container_port(9).into())
+        };
+        assert!(fix(&[("port", "80")]).contains("allow_plaintext"));
+        assert!(!fix(&[("direct_ports", "8-10/udp")]).contains("allow_plaintext"));
+    }
 
     pub(in crate::containers) fn container(labels: &[(&str, &str)]) -> Container {
         let labels = [("service", "web")].iter().chain(labels);

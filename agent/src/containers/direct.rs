@@ -96,8 +96,8 @@ impl<'a> DirectClients<'a> {
             "{container} of {service} refuses {client}, which connects to its {protocol}port \
              {port} without the mesh"
         );
-        let warning =
-            Condition::warning("container_refused", Some(service.clone()), message, fix.into());
+        let fix = self.claim.with_grant(fix.into());
+        let warning = Condition::warning("container_refused", Some(service.clone()), message, fix);
         Some(warning.about(self.listed.name()))
     }
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::engine::{Engine, EngineError};
 use super::grant::Grant;
 use super::proc_net::TcpSocket;
+use super::udp_replies::EPHEMERAL_PORTS_START;
 
 /// A closed connection stays in the kernel's table for a minute, so short ones are seen too.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -144,7 +145,6 @@ fn passing_note(service: &ServiceName, ports: &BTreeSet<u16>) -> Option<String> 
 
 /// Returns the port of a UDP `socket` that is neither connected nor at a port for clients.
 fn udp_server_port(socket: &TcpSocket) -> Option<u16> {
-    const EPHEMERAL_PORTS_START: u16 = 32_768;
     let is_unconnected = socket.remote.is_none_or(|remote| remote.port() == 0);
     let port = socket.local.port();
     (is_unconnected && !socket.local.ip().is_loopback() && port < EPHEMERAL_PORTS_START)

@@ -13,6 +13,7 @@ use mesh_proxy::container_sockets::SocketPurpose;
 
 use super::claim::Claim;
 use super::grant::Grant;
+use super::udp_replies;
 
 const TABLE: &str = "inet mesh_container";
 pub(super) const KUBELET_TABLE: &str = "inet mesh_kubelet";
@@ -24,8 +25,6 @@ const KUBELET_TTL: u8 = 255;
 const SYN: &str = "tcp flags & (syn | ack) == syn";
 /// How many clients and ports a container counts at once, and for how long after the last attempt.
 const COUNTS: &str = "size 256; flags dynamic, timeout; timeout 2m;";
-/// How many UDP requests may await a reply from another port, and for how long.
-const ASKED: &str = "size 16384; flags dynamic, timeout; timeout 30s;";
 const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 /// The agent's settings that a container's rules depend on.
@@ -106,9 +105,13 @@ pub(super) fn mark(purpose: SocketPurpose) -> u32 {
         }
 }
 
-/// Returns a script that deletes a container's table, if it exists.
+/// Returns a script that deletes a container's tables.
 pub(super) fn removal() -> String {
-    format!("table {TABLE}\ndelete table {TABLE}\n")
+    [TABLE, udp_replies::TABLE].map(deletion).concat()
+}
+
+fn deletion(table: &str) -> String {
+    format!("table {table}\ndelete table {table}\n")
 }
 
 /// Returns a script after which a container's table leaves all new connections alone.
@@ -176,7 +179,6 @@ impl ContainerRules<'_> {
                 ],
             ),
             chain("hold", self.hold()),
-            chain("asking", asking()),
             neighbor_replies(),
             chain("inbound", self.inbound()),
         ];
@@ -184,15 +186,19 @@ impl ContainerRules<'_> {
             let address = format!("type ipv{version}_addr");
             format!(
                 "\tset neighbors{version} {{ {address} . inet_service; }}\n\
-                 \tset direct{version} {{ {address} . inet_proto . inet_service; {COUNTS} }}\n\
-                 \tset asked{version} {{ {address} . inet_service; {ASKED} }}\n"
+                 \tset direct{version} {{ {address} . inet_proto . inet_service; {COUNTS} }}\n"
             )
         });
-        let script =
-            format!("{}table {TABLE} {{\n{}{}}}\n", removal(), sets.concat(), chains.concat());
+        let script = format!(
+            "{}table {TABLE} {{\n{}{}}}\n",
+            deletion(TABLE),
+            sets.concat(),
+            chains.concat()
+        );
         // Only a connection that the agent passes on can have the ports of one that is redirected.
         let passes_on = !self.grant.intercept.is_empty() || self.grant.source.is_some();
-        if passes_on { with_stale_entry_rules(script) } else { script }
+        let script = if passes_on { with_stale_entry_rules(script) } else { script };
+        script + &udp_replies::script()
     }
 
     fn resolve(&self, zone: u16) -> Vec<String> {
@@ -280,8 +286,8 @@ impl ContainerRules<'_> {
                 proof_fields(self.proof, "")
             ));
         }
+        lines.push(format!("meta mark {} accept", udp_replies::MARK));
         for (version, family) in [(4, "ip"), (6, "ip6")] {
-            lines.push(format!("{family} saddr . udp dport @asked{version} accept"));
             let key = format!("{family} saddr . meta l4proto . th dport");
             for first in [SYN, "meta pkttype host meta l4proto udp ct state new"] {
                 let packets = format!("iif != lo meta nfproto ipv{version} {first}");
@@ -302,17 +308,6 @@ impl ContainerRules<'_> {
         lines.extend(rejections());
         lines
     }
-}
-
-/// Returns the chain that notes the UDP requests of client sockets. A server may reply from another
-/// port, as in TFTP. A resolver never does.
-fn asking() -> Vec<String> {
-    let request = "oif != lo udp sport >= 32768 udp dport != 53 ct state new";
-    let rules = [(4, "ip"), (6, "ip6")].map(|(version, ip)| {
-        format!("{request} update @asked{version} {{ {ip} daddr . udp sport }}")
-    });
-    let hook = "type filter hook output priority 0; policy accept;".to_owned();
-    [hook].into_iter().chain(rules).collect()
 }
 
 /// Returns the chains that lead an application's replies back to a socket of the agent that has a
@@ -340,7 +335,7 @@ pub(super) fn kubelet_script(proofs: &[(IpAddr, u64)], cgroups: &[(&str, u64)]) 
         let (family, fields) = (family(address.is_ipv4()), proof_fields(*proof, "set "));
         format!("{SYN} {family} daddr {address} meta skuid 0 {fields}")
     }));
-    let removal = format!("table {KUBELET_TABLE}\ndelete table {KUBELET_TABLE}\n");
+    let removal = deletion(KUBELET_TABLE);
     let for_pods = |action: &dyn Fn(&str) -> String| {
         let rule = |(family, addresses, ttl)| {
             format!("tcp flags syn {family} daddr {addresses} {}", action(ttl))

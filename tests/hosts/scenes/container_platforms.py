@@ -56,24 +56,28 @@ except TimeoutError:
     peer.close()
 open("/srv/flooded", "w").write(str(sent))
 """
-# The server replies from a new port, and first sends to a port that has not asked.
+# The server replies from a new port, after it has run a command, and first sends to a port that has
+# not asked. Conntrack knows such a reply no better than a late one.
 UDP = """
-import select, socket, sys
+import os, select, socket, sys
+role, word, port = sys.argv[1:]
 first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
-if len(sys.argv) == 1:
+if role == "server":
     first.bind(("", 69))
     first.settimeout(60)
-    ip, port = first.recvfrom(9)[1]
-    second.sendto(b"unasked", (ip, port + 1))
-    second.sendto(b"reply", (ip, port))
+    open("/run/udp-ready", "w")
+    ip = first.recvfrom(9)[1][0]
+    os.system(word)
+    second.sendto(b"unasked", (ip, int(port) + 1))
+    second.sendto(b"reply", (ip, int(port)))
 else:
-    first.bind(("", 61000))
-    second.bind(("", 61001))
-    for _ in range(30):
-        first.sendto(b"request", (sys.argv[1], 69))
-        if select.select([first], [], [], 1)[0]:
-            is_open = select.select([second], [], [], 0)[0]
-            sys.exit(print(first.recv(9).decode() + ("" if is_open else ", nothing unasked")))
+    first.bind(("", int(port)))
+    second.bind(("", int(port) + 1))
+    first.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+    first.sendto(b"request", (word, 69))
+    first.settimeout(60)
+    reply = first.recv(9).decode()
+    print(reply, "and more" if select.select([second], [], [], 0)[0] else "only")
 """
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
@@ -330,14 +334,20 @@ def restart_of_both(host: ContainerHost) -> None:
 
 
 def udp_replies(host: ContainerHost) -> None:
-    """A closed container gets a reply from another port, as in TFTP, and nothing unasked."""
+    """A closed container gets the replies to its requests, and nothing unasked."""
     host.write("/srv/udp", UDP)
     client, server = (
         f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')} python3 /srv/udp"
         for name in ("shop-app-1", "outsider")
     )
-    said = host.sh(f"{server} & {client} {host.address_of('outsider')}; wait")
-    expect(said == "reply, nothing unasked", f"the client got {said!r}")
+    for port, address, meanwhile in (
+        (61000, "255.255.255.255", "true"),
+        (61002, host.address_of("outsider"), "systemctl restart mesh-containers"),
+    ):
+        serving = f"rm -f /run/udp-ready; {server} server '{meanwhile}' {port} &"
+        ready = "until [ -e /run/udp-ready ]; do sleep 0.1; done"
+        said = host.sh(f"{serving} {ready}; {client} client {address} {port}; wait")
+        expect(said == "reply only", f"a request to {address} got {said!r}")
 
 
 def guests(host: ContainerHost) -> None:

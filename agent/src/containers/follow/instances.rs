@@ -126,6 +126,6 @@ fn closed_port(listed: &ListedContainer) -> Option<Condition> {
         "container_port_closed",
         service,
         message,
-        remedy::unpublish_port(port).into(),
+        claim.with_grant(remedy::unpublish_port(port).into()),
     ))
 }
