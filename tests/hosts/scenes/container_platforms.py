@@ -1,5 +1,6 @@
 """Containers keep what Docker gives them: names, order and health, whatever happens to them."""
 
+import ipaddress
 import json
 import os
 import random
@@ -340,8 +341,9 @@ def udp_replies(host: ContainerHost) -> None:
         f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')} python3 /srv/udp"
         for name in ("shop-app-1", "outsider")
     )
+    subnet = "docker network inspect -f '{{(index .IPAM.Config 0).Subnet}}' shop_default"
     for port, address, meanwhile in (
-        (61000, "255.255.255.255", "true"),
+        (61000, ipaddress.ip_network(host.sh(subnet)).broadcast_address, "true"),
         (61002, host.address_of("outsider"), "systemctl restart mesh-containers"),
     ):
         serving = f"rm -f /run/udp-ready; {server} server '{meanwhile}' {port} &"
