@@ -289,7 +289,7 @@ impl ContainerRules<'_> {
         lines.push(format!("meta mark {} accept", udp_replies::MARK));
         for (version, family) in [(4, "ip"), (6, "ip6")] {
             let key = format!("{family} saddr . meta l4proto . th dport");
-            for first in [SYN, "meta pkttype host meta l4proto udp ct state new"] {
+            for first in [SYN, "meta pkttype != broadcast meta l4proto udp ct state new"] {
                 let packets = format!("iif != lo meta nfproto ipv{version} {first}");
                 lines.push(format!("{packets} update @direct{version} {{ {key} counter }}"));
             }

@@ -350,6 +350,11 @@ def udp_replies(host: ContainerHost) -> None:
         ready = "until [ -e /run/udp-ready ]; do sleep 0.1; done"
         said = host.sh(f"{serving} {ready}; {client} client {address} {port}; wait")
         expect(said == "reply only", f"a request to {address} got {said!r}")
+    # The host replies from the address of the container's bridge, not from the dialed one.
+    address = host.sh("ip -4 -o address show docker0").split()[3].split("/")[0]
+    serving = "rm -f /run/udp-ready; python3 /srv/udp server true 61004 &"
+    said = host.sh(f"{serving} {ready}; {client} client {address} 61004; wait")
+    expect(said == "reply only", f"a request to the host got {said!r}")
 
 
 def guests(host: ContainerHost) -> None:
