@@ -248,7 +248,7 @@ impl<'a> Evidence<'a> {
         &self, trouble: &Trouble<'a>, places: &Locations<'a>,
     ) -> impl Iterator<Item = (Explanation<'a>, f64)> {
         let is_response = trouble.root.is_error_response();
-        let is_possible = !is_made_by_policy(trouble.root) && !trouble.root.is_refusal();
+        let is_possible = !has_known_reason(trouble.root) && !trouble.root.is_refusal();
         places.hosts().into_iter().filter(move |_| is_possible).filter_map(move |node| {
             // A host slows the calls that it makes too, but cannot make others respond with errors.
             let serves = places.misfit_of_host(node);
@@ -293,7 +293,7 @@ impl<'a> Evidence<'a> {
     fn paths(
         &self, trouble: &Trouble<'a>, places: &Locations<'a>,
     ) -> impl Iterator<Item = (Explanation<'a>, f64)> {
-        let is_possible = !trouble.root.is_error_response() && !is_made_by_policy(trouble.root);
+        let is_possible = !trouble.root.is_error_response() && !has_known_reason(trouble.root);
         // An instance is slow too if its own calls take a bad path.
         let lossy = self.facts(|it| it.kind.peer().is_some()).filter_map(|fact| {
             let (a, b) = (&fact.node, fact.kind.peer()?);
@@ -404,6 +404,8 @@ fn shortages(Observed { symptoms, agents, .. }: Observed<'_>) -> Vec<&Fact> {
     found
 }
 
-fn is_made_by_policy(symptom: &Symptom) -> bool {
+/// Returns whether an agent has stated the reason, so that no host or path is to blame.
+fn has_known_reason(symptom: &Symptom) -> bool {
     matches!(symptom.outcome(), Some(AttemptOutcome::Denied | AttemptOutcome::InjectedFault))
+        || symptom.named_cause().is_some()
 }

@@ -14,6 +14,12 @@ fn incidents(symptoms: Vec<Symptom>, is_visible: impl Fn([&String; 2]) -> bool) 
         world.node(&host, &[service], key);
         world.host(&host, service, service, &[]);
     }
+    incidents_in(world, symptoms, is_visible)
+}
+
+fn incidents_in(
+    world: World, symptoms: Vec<Symptom>, is_visible: impl Fn([&String; 2]) -> bool,
+) -> Vec<Incident> {
     let observed = Observed {
         state: &world.state.into(),
         agents: &[],
@@ -129,6 +135,27 @@ fn impatient_caller_and_backlogged_store_are_named() {
         let [incident] = &*incidents(vec![errors(0, 1, 3.0), call], |_| true) else { panic!() };
         assert!(incident.problem.message.contains(text), "{incident:?}");
     }
+}
+
+#[test]
+fn errors_that_name_their_cause_are_not_blamed_on_their_host() {
+    let found = |named: bool| {
+        let mut world = World::new();
+        world.node("back", &SERVICES, 1);
+        for service in SERVICES {
+            world.host("back", service, service, &[]);
+        }
+        let failing = (1..=4).map(|dst: u8| {
+            let (outcome, code) = (AttemptOutcome::Unknown, if named { dst } else { 0 });
+            let change = Change::Outcomes { outcome, code, share: 1.0, usual: None };
+            Symptom { change, is_of_flows: true, ..errors(0, dst.into(), 3.0) }
+        });
+        incidents_in(world, failing.collect(), |_| true)
+    };
+    let [of_host] = &*found(false) else { panic!("other errors that begin together are one") };
+    assert_eq!(of_host.problem.node, Some(name("back")));
+    let services = Vec::from_iter(found(true).into_iter().map(|it| it.problem.service));
+    assert_eq!(services, [1, 2, 3, 4].map(|at| Some(name(SERVICES[at]))));
 }
 
 #[test]

@@ -94,7 +94,10 @@ pub(super) fn choose<'a>(
 /// Returns whether `explanation`, which begins with `first`, would also produce `trouble`.
 fn fit_together(explanation: &Explanation<'_>, trouble: &Trouble<'_>, first: &Trouble<'_>) -> bool {
     match explanation.candidate {
-        Candidate::Policy(_) => trouble.is_firm && trouble.root.outcome() == first.root.outcome(),
+        Candidate::Policy(_) => {
+            let kind = |root: &Symptom| (root.outcome(), root.named_cause());
+            trouble.is_firm && kind(trouble.root) == kind(first.root)
+        }
         Candidate::Host(_) if explanation.fact.is_none() => {
             trouble.root.is_error_response() == first.root.is_error_response()
         }

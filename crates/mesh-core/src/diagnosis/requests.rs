@@ -196,7 +196,7 @@ pub(super) fn judge(
             let (outcome, failed) = (outcome_of(tally.commonest_code()), tally.failed() as f64);
             let change = Change::Outcomes {
                 outcome,
-                code: 0,
+                code: named_cause(tally.commonest_code()),
                 share: failed / tally.calls as f64,
                 usual: None,
             };
@@ -234,6 +234,18 @@ fn outcome_of(code: &str) -> AttemptOutcome {
         "fault" => AttemptOutcome::InjectedFault,
         "denied" | "withdrawn" | "limited" => AttemptOutcome::Denied,
         _ => AttemptOutcome::Unknown,
+    }
+}
+
+/// Numbers the error codes that name their own cause, from 1. The others get 0.
+fn named_cause(code: &str) -> u8 {
+    match code {
+        "caller_unknown" | "caller_no_service" | "port_of_other" => 1,
+        "protocol" => 2,
+        "keys_unavailable" => 3,
+        "authz_unavailable" => 4,
+        "secret_unavailable" => 5,
+        _ => 0,
     }
 }
 

@@ -113,6 +113,16 @@ impl Symptom {
         }
     }
 
+    /// Returns the number of the cause that the agent's error code names, if it names one.
+    pub(crate) fn named_cause(&self) -> Option<u8> {
+        match self.change {
+            Change::Outcomes { outcome: AttemptOutcome::Unknown, code: code @ 1.., .. } => {
+                Some(code)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns whether most of its exchanges end badly.
     pub(crate) fn mostly_fails(&self) -> bool {
         matches!(self.change, Change::Outcomes { share, .. } if share > 0.5)
