@@ -51,6 +51,8 @@ pub(super) struct ContainerRules<'a> {
     pub(super) grant: &'a Grant,
     pub(super) agent: &'a AgentAddresses,
     pub(super) ports: &'a [ListenerPorts],
+    /// The container's ports that are published on the host.
+    pub(super) published: &'a [u16],
     /// The addresses from which the kubelet or Nomad may probe.
     pub(super) kubelet: &'a [IpAddr],
     /// The secret in their probes.
@@ -286,7 +288,9 @@ impl ContainerRules<'_> {
                 proof_fields(self.proof, "")
             ));
         }
-        lines.push(format!("meta mark {} accept", udp_replies::MARK));
+        let servers = self.published.iter().copied().chain([self.claim.instance.file.port]);
+        let further = self.claim.instance.options.attributes.further_ports();
+        lines.push(udp_replies::admission(servers.chain(further)));
         for (version, family) in [(4, "ip"), (6, "ip6")] {
             let key = format!("{family} saddr . meta l4proto . th dport");
             for first in [SYN, "meta pkttype != broadcast meta l4proto udp ct state new"] {

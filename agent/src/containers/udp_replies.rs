@@ -4,11 +4,24 @@
 //! another address (a multicast request, or a server with several). The clients' ports are kept in
 //! a table of its own, which is never replaced.
 
+use std::collections::BTreeSet;
+
 pub(super) const TABLE: &str = "inet mesh_container_udp";
 /// The mark of a packet that is such a reply.
-pub(super) const MARK: u32 = 0x6d65_0005;
+const MARK: u32 = 0x6d65_0005;
 /// Linux gives clients their ports from here on.
 pub(super) const EPHEMERAL_PORTS_START: u16 = 32_768;
+
+/// Returns the rule that admits replies. The ports of `servers` stay closed even if they send
+/// requests too, as WireGuard's does.
+pub(super) fn admission(servers: impl Iterator<Item = u16>) -> String {
+    let servers = BTreeSet::from_iter(servers.filter(|port| *port >= EPHEMERAL_PORTS_START));
+    let ports = Vec::from_iter(servers.iter().map(u16::to_string));
+    match ports.is_empty() {
+        true => format!("meta mark {MARK} accept"),
+        false => format!("meta mark {MARK} udp dport != {{ {} }} accept", ports.join(", ")),
+    }
+}
 
 /// Returns a script that loads the table, and keeps the ports that it has.
 ///

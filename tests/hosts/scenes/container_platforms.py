@@ -80,6 +80,19 @@ else:
     reply = first.recv(9).decode()
     print(reply, "and more" if select.select([second], [], [], 0)[0] else "only")
 """
+# Two servers send a packet, as a peer would, and then count what arrives.
+UDP_SERVERS = """
+import select, socket, sys
+published, declared = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+for server, port in ((published, 51820), (declared, 51821)):
+    server.bind(("", port))
+    server.sendto(b"hello", (sys.argv[1], 9))
+group = socket.inet_aton("239.1.2.3") + bytes(4)
+declared.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
+open("/run/udp-ready", "w")
+sys.stdin.read()
+print(len(select.select([published, declared], [], [], 1)[0]))
+"""
 JOINING = "docker-compose -f compose.yaml -f proposal/compose.shop.yaml"
 LAST_CALL = "trap 'sleep 2; wget -qO /out/NAME URL; exit' TERM; sleep 9999 & wait"
 
@@ -100,6 +113,7 @@ def compose(fleet: Fleet) -> None:
         senders(host)
         restart_of_both(host)
         udp_replies(host)
+        udp_servers(host)
         last_bytes(host)
         guests(host)
         kept_alive(host)
@@ -355,6 +369,27 @@ def udp_replies(host: ContainerHost) -> None:
     serving = "rm -f /run/udp-ready; python3 /srv/udp server true 61004 &"
     said = host.sh(f"{serving} {ready}; {client} client {address} 61004; wait")
     expect(said == "reply only", f"a request to the host got {said!r}")
+
+
+def udp_servers(host: ContainerHost) -> None:
+    """A server's port stays closed although it sends, and refused multicast is reported."""
+    labels = "-l mesh.service=job -l mesh.port=8080 -l mesh.ports=51821 -p 51820:51820/udp"
+    host.sh(f"docker run -d --name tunnel --network shop_default {labels} box")
+    host.reports("publishes its port 51820, which the mesh closes")
+    host.write("/srv/servers", UDP_SERVERS)
+    inside, outside = (
+        f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')}"
+        for name in ("tunnel", "outsider")
+    )
+    address, client = host.address_of("tunnel"), host.address_of("outsider")
+    targets = f"{address}:51820 {address}:51821" + " 239.1.2.3:51821" * 4
+    send = f"for to in {targets}; do echo x | {outside} socat -u - UDP-DATAGRAM:$to; done"
+    ready = "until [ -e /run/udp-ready ]; do sleep 0.1; done"
+    host.sh("rm -f /run/udp-ready")
+    count = host.sh(f"({ready}; {send}) | {inside} python3 /srv/servers {client}")
+    expect(count == "0", f"{count} closed ports have received a packet")
+    host.reports(f"refuses {client}, which connects to its UDP port 51821")
+    host.sh("docker rm -f tunnel")
 
 
 def guests(host: ContainerHost) -> None:

@@ -210,6 +210,9 @@ impl ContainerTable {
     pub(super) fn update(&self, observed: &Observed) {
         self.change(|state| {
             let Some(entry) = state.running(&observed.container.id) else { return };
+            // Its rules depend on the published ports.
+            entry.is_reviewed &=
+                entry.record.listed.container.published == observed.container.published;
             entry.record.update(observed);
             entry.save();
         });
@@ -429,10 +432,19 @@ impl ContainerTable {
         let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
         let (claim, grant, ports, proof) = (&claim, &grant, &sockets.ports, *proof);
         let is_isolated = listed.platform() == ContainerPlatform::Docker;
-        let hold = self.hold_action;
-        let script =
-            ContainerRules { claim, grant, agent, ports, kubelet, proof, is_isolated, hold }
-                .script();
+        let (hold, published) = (self.hold_action, &listed.container.published);
+        let script = ContainerRules {
+            claim,
+            grant,
+            agent,
+            ports,
+            published,
+            kubelet,
+            proof,
+            is_isolated,
+            hold,
+        }
+        .script();
         let commands = if script == entry.script {
             rules::neighbor_changes(&entry.neighbors.redirected, &neighbors.redirected)
         } else {
