@@ -53,6 +53,8 @@ pub(super) struct ContainerRules<'a> {
     pub(super) ports: &'a [ListenerPorts],
     /// The container's ports that are published on the host.
     pub(super) published: &'a [u16],
+    /// The lowest port that the kernel gives to its clients.
+    pub(super) first_ephemeral: u16,
     /// The addresses from which the kubelet or Nomad may probe.
     pub(super) kubelet: &'a [IpAddr],
     /// The secret in their probes.
@@ -200,7 +202,9 @@ impl ContainerRules<'_> {
         // Only a connection that the agent passes on can have the ports of one that is redirected.
         let passes_on = !self.grant.intercept.is_empty() || self.grant.source.is_some();
         let script = if passes_on { with_stale_entry_rules(script) } else { script };
-        script + &udp_replies::script()
+        let servers = self.published.iter().copied().chain([self.claim.instance.file.port]);
+        let servers = servers.chain(self.claim.instance.options.attributes.further_ports());
+        script + &udp_replies::script(self.first_ephemeral, servers)
     }
 
     fn resolve(&self, zone: u16) -> Vec<String> {
@@ -288,9 +292,7 @@ impl ContainerRules<'_> {
                 proof_fields(self.proof, "")
             ));
         }
-        let servers = self.published.iter().copied().chain([self.claim.instance.file.port]);
-        let further = self.claim.instance.options.attributes.further_ports();
-        lines.push(udp_replies::admission(servers.chain(further)));
+        lines.push(udp_replies::admission());
         for (version, family) in [(4, "ip"), (6, "ip6")] {
             let key = format!("{family} saddr . meta l4proto . th dport");
             for first in [SYN, "meta pkttype != broadcast meta l4proto udp ct state new"] {

@@ -9,39 +9,50 @@ use std::collections::BTreeSet;
 pub(super) const TABLE: &str = "inet mesh_container_udp";
 /// The mark of a packet that is such a reply.
 const MARK: u32 = 0x6d65_0005;
-/// Linux gives clients their ports from here on.
+/// By default, Linux gives clients their ports from here on.
 pub(super) const EPHEMERAL_PORTS_START: u16 = 32_768;
 
-/// Returns the rule that admits replies. The ports of `servers` stay closed even if they send
-/// requests too, as WireGuard's does.
-pub(super) fn admission(servers: impl Iterator<Item = u16>) -> String {
-    let servers = BTreeSet::from_iter(servers.filter(|port| *port >= EPHEMERAL_PORTS_START));
-    let ports = Vec::from_iter(servers.iter().map(u16::to_string));
-    match ports.is_empty() {
-        true => format!("meta mark {MARK} accept"),
-        false => format!("meta mark {MARK} udp dport != {{ {} }} accept", ports.join(", ")),
-    }
+/// Returns the rule that admits replies.
+pub(super) fn admission() -> String {
+    format!("meta mark {MARK} accept")
 }
 
 /// Returns a script that loads the table, and keeps the ports that it has.
 ///
-/// A server's port is not among those, because its packets are not `new`. Resolvers need none.
-pub(super) fn script() -> String {
-    let request = format!("oif != lo udp sport >= {EPHEMERAL_PORTS_START} udp dport != 53");
+/// A port from `first_ephemeral` on that sends a request is a client's, unless it is one of
+/// `servers`, which may send too. Any port gets the reply of the container's own host, which
+/// sends that from the address of the gateway. Resolvers need neither.
+pub(super) fn script(first_ephemeral: u16, servers: impl Iterator<Item = u16>) -> String {
+    let servers = BTreeSet::from_iter(servers.filter(|port| *port >= first_ephemeral).chain([0]));
+    let servers = Vec::from_iter(servers.iter().map(u16::to_string)).join(", ");
+    let request = "oif != lo udp dport != 53 ct state new";
+    let dynamic = "size 65536; flags dynamic, timeout; timeout";
+    let known = "udp dport @clients update @clients { udp dport }";
+    let [gateway4, gateway6] = [(4, "ip"), (6, "ip6")].map(|(version, ip)| {
+        let hop = format!("rt {ip} nexthop . udp dport . udp sport");
+        format!(
+            "\tset hops{version} {{ type ipv{version}_addr . inet_service . inet_service; \
+             {dynamic} 2m; }}
+\tchain requests {{ {request} update @hops{version} {{ {hop} }}; }}
+\tchain replies {{ {ip} saddr . udp sport . udp dport @hops{version} meta mark set {MARK}; }}"
+        )
+    });
     format!(
         "table {TABLE}
 flush table {TABLE}
 table {TABLE} {{
-\tset clients {{ type inet_service; size 65536; flags dynamic, timeout; timeout 30d; }}
+\tset clients {{ type inet_service; {dynamic} 30d; }}
 \tchain requests {{
 \t\ttype filter hook output priority 0; policy accept;
-\t\t{request} ct state new update @clients {{ udp sport }}
+\t\t{request} udp sport >= {first_ephemeral} update @clients {{ udp sport }}
 \t}}
 \tchain replies {{
 \t\ttype filter hook input priority -20; policy accept;
-\t\tudp dport @clients update @clients {{ udp dport }} meta mark set {MARK}
+\t\tudp dport != {{ {servers} }} {known} meta mark set {MARK}
 \t}}
 }}
+table {TABLE} {{\n{gateway4}\n}}
+table {TABLE} {{\n{gateway6}\n}}
 "
     )
 }

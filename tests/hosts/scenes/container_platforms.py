@@ -58,19 +58,19 @@ except TimeoutError:
 open("/srv/flooded", "w").write(str(sent))
 """
 # The server replies from a new port, after it has run a command, and first sends to a port that has
-# not asked. Conntrack knows such a reply no better than a late one.
+# not asked. Conntrack knows such a reply no better than a late one. `echo` keeps its port.
 UDP = """
 import os, select, socket, sys
 role, word, port = sys.argv[1:]
 first, second = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
-if role == "server":
+if role != "client":
     first.bind(("", 69))
     first.settimeout(60)
     open("/run/udp-ready", "w")
     ip = first.recvfrom(9)[1][0]
     os.system(word)
     second.sendto(b"unasked", (ip, int(port) + 1))
-    second.sendto(b"reply", (ip, int(port)))
+    (first if role == "echo" else second).sendto(b"reply", (ip, int(port)))
 else:
     first.bind(("", int(port)))
     second.bind(("", int(port) + 1))
@@ -366,9 +366,14 @@ def udp_replies(host: ContainerHost) -> None:
         expect(said == "reply only", f"a request to {address} got {said!r}")
     # The host replies from the address of the container's bridge, not from the dialed one.
     address = host.sh("ip -4 -o address show docker0").split()[3].split("/")[0]
-    serving = "rm -f /run/udp-ready; python3 /srv/udp server true 61004 &"
-    said = host.sh(f"{serving} {ready}; {client} client {address} 61004; wait")
-    expect(said == "reply only", f"a request to the host got {said!r}")
+    inside = client.removesuffix(" python3 /srv/udp")
+    host.sh(f"{inside} sysctl -w 'net.ipv4.ip_local_port_range=9000 60999'")
+    host.sh(f"{inside} nft delete table inet mesh_container_udp")
+    eventually("it is loaded again", 40, lambda: ">= 9000" in host.sh(f"{inside} nft list ruleset"))
+    for role, port in (("server", 9004), ("echo", 8468)):
+        serving = f"rm -f /run/udp-ready; python3 /srv/udp {role} true {port} &"
+        said = host.sh(f"{serving} {ready}; {client} client {address} {port}; wait")
+        expect(said == "reply only", f"a request from {port} to the host got {said!r}")
 
 
 def udp_servers(host: ContainerHost) -> None:

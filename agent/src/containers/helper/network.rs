@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use crate::containers::proc_net::{TcpSocket, own_addresses};
 use crate::containers::rules::{ListenerPorts, iptables_hold, mark, removal};
+use crate::containers::udp_replies::EPHEMERAL_PORTS_START;
 
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kernel picks a port at random, and rarely one that the application has declared.
@@ -149,6 +150,14 @@ impl Network {
         let all = || Ok(own_addresses(&read("fib_trie")?, &read("if_inet6").unwrap_or_default()));
         // The engine names them too, a moment later.
         self.inside(all).unwrap_or_default()
+    }
+
+    /// Returns the lowest port that the kernel gives to its clients.
+    pub(super) fn first_ephemeral_port(&self) -> u16 {
+        let range =
+            self.inside(|| std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range"));
+        let first = range.ok().and_then(|range| range.split_whitespace().next()?.parse().ok());
+        first.unwrap_or(EPHEMERAL_PORTS_START)
     }
 
     /// Makes every address local.

@@ -429,20 +429,17 @@ impl ContainerTable {
                 sockets
             }
         };
-        let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
-        let (claim, grant, ports, proof) = (&claim, &grant, &sockets.ports, *proof);
-        let is_isolated = listed.platform() == ContainerPlatform::Docker;
-        let (hold, published) = (self.hold_action, &listed.container.published);
         let script = ContainerRules {
-            claim,
-            grant,
+            claim: &claim,
+            grant: &grant,
             agent,
-            ports,
-            published,
-            kubelet,
-            proof,
-            is_isolated,
-            hold,
+            ports: &sockets.ports,
+            published: &listed.container.published,
+            first_ephemeral: entry.network.first_ephemeral_port(),
+            kubelet: &probers::sources(host_addresses, &listed.container.addresses),
+            proof: *proof,
+            is_isolated: listed.platform() == ContainerPlatform::Docker,
+            hold: self.hold_action,
         }
         .script();
         let commands = if script == entry.script {

@@ -17,7 +17,7 @@ use super::{ContainerTable, Entry, RECORD_BYTES_MAX};
 use crate::containers::helper::probers;
 use crate::containers::protocol::DirectCount;
 use crate::containers::rules::{self, KUBELET_TABLE};
-use crate::containers::{cni, direct};
+use crate::containers::{cni, direct, udp_replies};
 
 /// How often the helper looks for containers that have ended, and in how many steps for all else.
 const TICK: Duration = Duration::from_millis(500);
@@ -128,8 +128,9 @@ impl ContainerTable {
         let has_ipv6 =
             self.lock().entries.get(key)?.record.listed.addresses().iter().any(IpAddr::is_ipv6);
         // nftables 1.0.6 lists only one set at a time.
-        for version in [4].into_iter().chain(has_ipv6.then_some(6)) {
-            match network.run("nft", &["-j", &rules::counts_query(version)], "").await {
+        let counts = [4].into_iter().chain(has_ipv6.then_some(6)).map(rules::counts_query);
+        for query in counts.chain([format!("list chain {} replies", udp_replies::TABLE)]) {
+            match network.run("nft", &["-j", &query], "").await {
                 Ok(listed) => output.extend(listed),
                 Err(error) => {
                     let mut state = self.lock();
