@@ -127,7 +127,9 @@ pub(super) fn opening() -> String {
 /// Returns a script that closes all ports of a container, whatever else its table says.
 pub(super) fn closing() -> String {
     let lines = ["type filter hook input priority -9; policy accept;", "iif lo accept"];
-    let lines = lines.map(str::to_owned).into_iter().chain(rejections());
+    // A UDP client that keeps its socket would otherwise be served for ever.
+    let admitted = "meta l4proto udp ct direction original reject".to_owned();
+    let lines = lines.map(str::to_owned).into_iter().chain(rejections()).chain([admitted]);
     format!("table {TABLE} {{\n{}}}\n", chain("closed", lines))
 }
 

@@ -178,7 +178,16 @@ def passing_ports(host: ContainerHost) -> None:
 
 
 def closing(host: ContainerHost) -> None:
+    db, outsider = (
+        f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')}"
+        for name in ("shop-db-1", "outsider")
+    )
+    host.sh(f"systemd-run -q --unit=udp-echo {db} socat UDP-LISTEN:7,fork PIPE")
+    ask = f"echo x | {outsider} socat - UDP:{host.address_of('shop-db-1')}:7,sourceport=7007"
+    eventually("db answers over UDP", 20, lambda: host.attempt(ask) == "x")
     host.write(GRANT, 'services = ["*"]\nallow_plaintext = ["front"]\n')
+    eventually("a known UDP client is cut off", 20, lambda: "refused" in host.attempt(ask))
+    host.sh("systemctl stop udp-echo")
     host.reports("mesh.plaintext needs db in the list allow_plaintext")
     eventually("db is closed", 10, lambda: "refused" in get(host, "outsider", "db:5432/health"))
     host.sh(f"cd shop; sed -i /mesh.plaintext/d proposal/compose.shop.yaml; {JOINING} up -d")
@@ -380,7 +389,7 @@ def udp_servers(host: ContainerHost) -> None:
     """A server's port stays closed although it sends, and refused multicast is reported."""
     labels = "-l mesh.service=job -l mesh.port=8080 -l mesh.ports=51821 -p 51820:51820/udp"
     host.sh(f"docker run -d --name tunnel --network shop_default {labels} box")
-    host.reports("publishes its port 51820, which the mesh closes")
+    host.reports("mesh.direct_ports=51820 (51820/udp for UDP alone)")
     host.write("/srv/servers", UDP_SERVERS)
     inside, outside = (
         f"nsenter -n -t {host.sh(f'docker inspect -f {{{{.State.Pid}}}} {name}')}"

@@ -122,10 +122,11 @@ fn closed_port(listed: &ListedContainer) -> Option<Condition> {
         !claim.instance.options.direct_ports.contains(port) && !claim.has_udp_port(**port)
     })?;
     let message = format!("{container} publishes its port {port}, which the mesh closes");
+    let label = format!("{port} ({port}/udp for UDP alone)");
     Some(Condition::warning(
         "container_port_closed",
         service,
         message,
-        claim.with_grant(remedy::unpublish_port(port).into()),
+        claim.with_grant(remedy::unpublish_port(label).into()),
     ))
 }
