@@ -533,6 +533,14 @@ def revoke_host(world: World):
     state.report_key = secrets.token_hex(16)
     world.set_secrets()
     state.withdrawn[f"secrets of {BATCH}"] = cached_secret(state.report_key)
+    if revoke.startswith("revoke"):
+        # No other host runs `report`, which has no probe. Its outage lasts until the removal.
+        outage = f"outage: node {BATCH} was revoked"
+        eventually("status names the revocation", 60, lambda: outage in world.status()[1])
+        for access in (calls, cached_secret(state.report_key)):
+            output = world.attempt(access)
+            expect(re.search(access.denied, output), f"the revoked host has access: {output}")
+        world.mesh(f"node remove {BATCH} --yes")
 
 
 def cached_secret(value: str) -> Access:
