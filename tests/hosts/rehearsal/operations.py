@@ -425,7 +425,13 @@ def restore(world: World):
 def roll_back(world: World):
     """Rolls a change back, to the previous version or to the first, and applies the repository."""
     world.apply(world.policy().replace("[service.pages]\n", '[service.pages]\ntimeout = "20s"\n'))
-    world.mesh(f"{world.choose(['rollback', 'rollback v1'])} && mesh wait")
+    command, state = world.choose(["rollback", "rollback v1"]), world.state
+    if command == "rollback v1" and state.stock != 0 and state.stock_rollout != (0, 1):
+        # The first version would return the traffic of `stock` to a retired release.
+        output = world.mesh(f"{command} 2>&1", check=False)
+        expect("release_conflict" in output, output)
+    else:
+        world.mesh(f"{command} && mesh wait")
     world.apply()
 
 
