@@ -39,7 +39,7 @@ VOLATILE = {
     "ca": "live away",
     "group": "state",
     "peer": "state at error",
-    "rollout": "instances requests mean_latency_us",
+    "rollout": "instances percent requests mean_latency_us",
     "scale": "complete running ready slots reason metrics available reporting",
     "service": "healthy modified state",
     "sites": "gateway_nodes problems",
