@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::api::RolloutDetail;
 use crate::catalog::{Health, Instance};
 use crate::compile;
-use crate::evidence::AttemptOutcome;
+use crate::evidence::{AttemptOutcome, Sample};
 use crate::name::{NodeName, SubsetName};
 use crate::resource::Endpoint;
 use crate::rollout::history::selects;
@@ -15,8 +15,8 @@ use crate::rollout::slice_verdict::{Certainty, Sides};
 use crate::rollout::slices::{SliceTally, TIMED_MIN};
 use crate::rollout::{
     Capacity, Comparison, GateReport, NextMove, OutcomeReport, OutcomeTally, OutcomeVerdict,
-    Percent, Progress, RolloutAction, RolloutPhase, RolloutRecord, ServiceSignals, WEIGHT_MAX,
-    WaitReason,
+    Percent, Progress, RolloutAction, RolloutPhase, RolloutRecord, RunOutcomes, ServiceSignals,
+    WEIGHT_MAX, WaitReason,
 };
 use crate::state::ClusterState;
 use crate::tomltext::format_duration;
@@ -65,6 +65,8 @@ pub struct CanaryAnalysis {
     slices: SliceTally,
     /// All exchanges, also those that could not be compared.
     total: Sides,
+    /// All attempts on the canary. A TCP connection that failed to open is no exchange.
+    attempts: Sample,
     is_warming_up: bool,
     has_stable: bool,
     /// Since when the canary should have started.
@@ -90,6 +92,7 @@ impl CanaryAnalysis {
             outcomes: OutcomeTally::default(),
             slices: SliceTally::default(),
             total: Sides::default(),
+            attempts: Sample::default(),
             is_warming_up: false,
             has_stable: true,
             starting_since: None,
@@ -152,13 +155,14 @@ impl CanaryAnalysis {
         self.is_warming_up &= self.total.canary.time.calls() == 0;
         self.progress.add_turns(record, self.further_turns().saturating_sub(earlier_turns), now);
         self.open.insert(from.clone(), (now, [sums.stable.open, sums.canary.open]));
+        let totals = report.rollouts.get(service).filter(|totals| totals.run == record.run);
+        if let Some(RunOutcomes { canary, .. }) = totals {
+            let (count, outcomes) = (canary.attempts, canary.outcomes.clone());
+            self.attempts.add(&Sample { count, outcomes, ..Sample::default() });
+        }
         if self.has_stable && record.is_judged() && weight < WEIGHT_MAX {
             self.slices.add(&rows, weight, now);
-            report
-                .rollouts
-                .get(service)
-                .into_iter()
-                .for_each(|counts| self.outcomes.add(record, counts, now));
+            totals.into_iter().for_each(|counts| self.outcomes.add(record, counts, now));
         }
     }
 
@@ -314,9 +318,10 @@ impl CanaryAnalysis {
     /// Rolls back for `reason`, once the gates have seen the same failures. A gate that the operator has
     /// set is then the reason, whichever report came first, and the status has its figures.
     fn roll_back(&mut self, reason: String, now: u64) -> RolloutDecision {
-        let canary = &self.total.canary;
-        let gates_lag =
-            canary.failed() > 0 && self.progress.counts().canary.requests < canary.count;
+        let seen = self.progress.counts().canary.requests;
+        let gates_lag = [&self.total.canary, &self.attempts]
+            .iter()
+            .any(|canary| canary.failed() > 0 && seen < canary.count);
         let (_, since) = self.failure.get_or_insert((reason.clone(), now));
         match gates_lag && now.saturating_sub(*since) < GATE_LAG_MS {
             true => RolloutDecision::wait(format!("about to roll back: {reason}")),

@@ -239,6 +239,32 @@ fn drained_canary_is_not_rolled_back_for_its_absence() {
 }
 
 #[test]
+fn failures_to_connect_wait_for_the_counts_of_the_gates() {
+    let mut state = cluster(KEYS);
+    act(&mut state, Promote);
+    let record = record(&state);
+    let mut totals = RunOutcomes { run: record.run, ..RunOutcomes::default() };
+    (totals.stable.attempts, totals.canary.attempts) = (60, 6);
+    totals.canary.record((AttemptOutcome::NoResponse, 0), 6);
+    let report = OutcomeReport { rollouts: [(name("orders"), totals)].into(), slices: Vec::new() };
+    let mut analysis = CanaryAnalysis::new(&record, 0);
+    analysis.add_outcomes(&record, &name("a"), &report, 0);
+    assert_eq!(analysis.decide(&state, &record, HEALTHY, 0).action, None);
+    // The gates' report may be lost.
+    assert_eq!(analysis.clone().decide(&state, &record, HEALTHY, 3_000).action, Some(Abort));
+    let counts = Comparison { stable: counts(60, 0), canary: counts(6, 6) };
+    analysis.add_counts(
+        &record,
+        &name("a"),
+        &GateReport { id: record.run, counts, brake: None },
+        1,
+    );
+    let decision = analysis.decide(&state, &record, HEALTHY, 1);
+    assert_eq!(decision.action, Some(Abort));
+    assert_eq!(decision.message, "6 of 6 requests failed, expected errors < 1%");
+}
+
+#[test]
 fn estimate_of_the_wait_is_at_the_observed_rate() {
     let (mut simulation, mut estimate) = (Simulation::new(&cluster(KEYS)), None);
     let both = Comparison { stable: counts(1_000, 0), canary: counts(1_000, 9) };
