@@ -265,12 +265,17 @@ def bench_table(result):
 def headline_table(result):
     return textwrap.wrap(result["method"], 100) + [""] + headline.table(result, is_complete=True)
 
+def processor(model):
+    return re.sub(r"\(R\)| Processor", "", model).replace("@", "at")
+
 def machine(result):
     meta = result["meta"]
-    cpu = re.sub(r"\(R\)| Processor", "", meta["cpu"]).replace("@", "at")
-    runs = [{"commit": result["commit"], "profile": meta["build"], "kernel": meta["kernel"]}, *stored("curves"), *filter(None, map(stored, ("scale", "leaders", "writes")))]
-    used = lambda key: " or ".join(dict.fromkeys(run[key].split("-")[0] if key == "kernel" else run[key] for run in runs))
-    return textwrap.wrap(f"The figures are from the `{used('profile')}` build of commit {used('commit')}, on a virtual machine with {meta['cores']} cores of an {cpu}, {meta['memory_gib']} GiB of memory, {meta['os']} and Linux {used('kernel')}.", 100)
+    return textwrap.wrap(f"The agent's figures are from the `{meta['build']}` build of commit {result['commit']}, on a virtual machine with {meta['cores']} cores of an {processor(meta['cpu'])}, {meta['memory_gib']} GiB of memory, {meta['os']} and Linux {meta['kernel'].split('-')[0]}.", 100)
+
+def control_machine(_):
+    runs = [*stored("curves"), *filter(None, map(stored, ("scale", "leaders", "writes")))]
+    used = lambda key: " or ".join(dict.fromkeys(str(run[key]) for run in runs))
+    return textwrap.wrap(f"The servers' figures are from the `{used('profile')}` build of commit {used('commit')}, on a virtual machine with {used('cores')} cores of an {processor(used('cpu'))} and Linux {used('kernel')}.", 100)
 
 def stored(name):
     found = control.recorded(os.path.join(RESULTS, name))
@@ -287,7 +292,7 @@ def readme_tables(result):
 def generated():
     """the text of each generated file, by path"""
     return {
-        PAGE: page(PAGE, [("machine", machine), ("headline", headline_table), ("bench", bench_table), *control.TABLES]),
+        PAGE: page(PAGE, [("machine", machine), ("control-machine", control_machine), ("headline", headline_table), ("bench", bench_table), *control.TABLES]),
         README: page(README, [("bench", readme_tables)]),
         CHART: headline.render_chart(stored("headline")),
     }
@@ -296,7 +301,7 @@ def page(path, tables):
     """the page as the results have it"""
     text = open(path).read()
     for name, table in tables:
-        result = stored("bench" if name == "machine" else name)
+        result = stored("bench" if name.endswith("machine") else name)
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{path} has {found} places for {name}, expected one")

@@ -47,6 +47,7 @@ pub fn write(out: &Path, name: &str, began: &Began, outcome: &Outcome) -> io::Re
         "date": began.date,
         "took_s": began.at.elapsed().as_secs(),
         "kernel": kernel(),
+        "cpu": processor(),
         "cores": std::thread::available_parallelism().map_or(0, usize::from),
         "profile": binary("meshd").parent().and_then(Path::file_name).and_then(OsStr::to_str),
         "commit": commit(),
@@ -70,6 +71,13 @@ fn kernel() -> String {
     let uname = rustix::system::uname();
     let release = uname.release().to_string_lossy();
     release.split('-').next().unwrap_or_default().to_owned()
+}
+
+/// Returns the processor's model, if the kernel names one.
+fn processor() -> Option<String> {
+    let info = std::fs::read_to_string("/proc/cpuinfo").ok()?;
+    let line = info.lines().find(|line| line.starts_with("model name"))?;
+    Some(line.split_once(':')?.1.trim().to_owned())
 }
 
 /// Returns the current commit, marked if the tree is dirty, or `None` outside a git repository.
