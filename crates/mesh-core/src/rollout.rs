@@ -3,6 +3,7 @@
 //! A caller's agent splits the traffic and counts attempts. The leader adds the counts up and
 //! proposes each step. Steps change the record and never the policy files.
 
+pub(crate) mod alone;
 mod bodies;
 mod counts;
 pub(crate) mod history;

@@ -9,6 +9,7 @@ use crate::compile;
 use crate::evidence::{AttemptOutcome, Sample};
 use crate::name::{NodeName, SubsetName};
 use crate::resource::Endpoint;
+use crate::rollout::alone::AloneTally;
 use crate::rollout::history::selects;
 use crate::rollout::judge::WINDOW_MS;
 use crate::rollout::slice_verdict::{Certainty, Sides};
@@ -63,6 +64,7 @@ pub struct CanaryAnalysis {
     progress: Progress,
     outcomes: OutcomeTally,
     slices: SliceTally,
+    alone: AloneTally,
     /// All exchanges, also those that could not be compared.
     total: Sides,
     /// All attempts on the canary. A TCP connection that failed to open is no exchange.
@@ -91,6 +93,7 @@ impl CanaryAnalysis {
             progress: Progress::new(record, now),
             outcomes: OutcomeTally::default(),
             slices: SliceTally::default(),
+            alone: AloneTally::default(),
             total: Sides::default(),
             attempts: Sample::default(),
             is_warming_up: false,
@@ -156,13 +159,17 @@ impl CanaryAnalysis {
         self.progress.add_turns(record, self.further_turns().saturating_sub(earlier_turns), now);
         self.open.insert(from.clone(), (now, [sums.stable.open, sums.canary.open]));
         let totals = report.rollouts.get(service).filter(|totals| totals.run == record.run);
+        let mut attempts = Sample::default();
         if let Some(RunOutcomes { canary, .. }) = totals {
-            let (count, outcomes) = (canary.attempts, canary.outcomes.clone());
-            self.attempts.add(&Sample { count, outcomes, ..Sample::default() });
+            (attempts.count, attempts.outcomes) = (canary.attempts, canary.outcomes.clone());
         }
+        self.attempts.add(&attempts);
         if self.has_stable && record.is_judged() && weight < WEIGHT_MAX {
             self.slices.add(&rows, weight, now);
             totals.into_iter().for_each(|counts| self.outcomes.add(record, counts, now));
+            self.alone = AloneTally::default();
+        } else if record.is_judged() {
+            self.alone.add(&sums.canary, &attempts, now);
         }
     }
 
@@ -248,7 +255,10 @@ impl CanaryAnalysis {
         let recent = self.slices.recent().filter(|_| record.share() < Percent::ALL);
         let decline = recent.and_then(|recent| self.signals.stable_decline(recent));
         let shared = decline.clone().and_then(|(text, is_shared)| is_shared.then_some(text));
-        match crashes.or_else(|| self.signals.failing_calls()).or(shared) {
+        // Without a past, nothing says that stable would do better, so this is no cause to roll back.
+        let usual = self.past_of_stable();
+        let broken = self.alone.judge(&usual).filter(|_| usual.count == 0);
+        match broken.or(crashes).or_else(|| self.signals.failing_calls()).or(shared) {
             Some(reason) if decision.action.is_some() || decision.needs_approval => {
                 let hint = override_hint(record);
                 let wait = RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
@@ -269,8 +279,12 @@ impl CanaryAnalysis {
             OutcomeVerdict::Doubtful(text) => (Certainty::Probable, text),
             OutcomeVerdict::Failed(text) => (Certainty::Clear, text),
         });
-        let worst = of_totals
+        let usual = self.past_of_stable();
+        let broken = self.alone.judge(&usual).filter(|_| usual.count > 0);
+        let worst = broken
+            .map(|text| (Certainty::Clear, text))
             .into_iter()
+            .chain(of_totals)
             .chain(self.slices.judge())
             .max_by_key(|(certainty, _)| *certainty);
         let worst = match (&self.failure, worst) {
@@ -462,6 +476,13 @@ impl CanaryAnalysis {
                 format_duration(timeout_ms)
             )
         })
+    }
+
+    /// Returns stable's exchanges in this run and before it.
+    fn past_of_stable(&self) -> Sample {
+        let mut past = self.total.stable.clone();
+        past.add(&self.signals.before.served);
+        past
     }
 
     /// Returns the canary's good TCP exchanges beyond one for each connection, which the gates count.

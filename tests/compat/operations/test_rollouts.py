@@ -173,6 +173,28 @@ def test_canary_that_passes_its_gates_but_differs_is_rolled_back(release, mode, 
     assert "release v2 of service orders was rolled back" in status
 
 
+def test_tcp_canary_that_breaks_only_with_all_traffic_is_rolled_back(release):
+    release.start(HALF, 'protocol = "tcp"')
+
+    def has_compared():
+        assert release.versions() == {"v1", "v2"}
+        return release.status()["stable"]["requests"] >= 100
+
+    release.processes.wait_until("stable has served", has_compared)
+    release.command("promote")
+    release.set_canary("reset")
+
+    def is_rolled_back():
+        for _ in range(20):
+            send(release)
+        return release.status()["phase"] == "rolled_back"
+
+    release.processes.wait_until("it is rolled back", is_rolled_back)
+    assert "earlier on stable" in release.status()["message"]
+    release.cluster.mesh("wait")
+    assert release.versions() == {"v1"}
+
+
 def test_shared_responses_and_one_session_roll_nothing_back(release):
     release.start(HALF, HTTP + 'balance = { by = "ring_hash", key = { header = "x-user" } }')
     users = [{"x-user": str(user)} for user in range(60)]

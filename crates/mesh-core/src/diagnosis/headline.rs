@@ -43,6 +43,8 @@ pub(super) fn of(
             } else {
                 String::new()
             };
+            // The usual closes include those after a reply, which say nothing about a fault.
+            let usual = usual.filter(|usual| !outcome.is_close() || *usual < 0.9 * share);
             let (share, usual) = (format_share(share), usually(usual.map(format_share)));
             format!(
                 "{subject} is failing: {share} of {calls}{from} {}{usual}",

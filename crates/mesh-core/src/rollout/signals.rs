@@ -108,7 +108,7 @@ impl ServiceSignals {
 }
 
 /// Returns the figures, if clearly more of `recent` are bad than of `before`.
-fn rise(
+pub(super) fn rise(
     recent: &Sample, before: &Sample, is_bad: impl Fn(AttemptOutcome, u8) -> bool,
 ) -> Option<String> {
     let [bad, usual] = [recent, before].map(|side| side.count_where(&is_bad));

@@ -265,6 +265,51 @@ fn failures_to_connect_wait_for_the_counts_of_the_gates() {
 }
 
 #[test]
+fn canary_with_all_traffic_is_compared_with_the_past() {
+    use AttemptOutcome::{ClosedEarly, NoResponse, ShortLived};
+    let sample = |outcome, bad: u64| {
+        let mut sample = Sample { count: 400 - bad, ..Sample::default() };
+        sample.record((outcome, 0), bad);
+        (0..20).for_each(|_| sample.time.record(1_000));
+        sample
+    };
+    let phase = |outcome, bad, past: Option<u64>| {
+        let mut state = cluster("steps = [100]\nevery = '1s'\ngates = ['p99 < 1s']");
+        act(&mut state, Promote);
+        let (mut record, from) = (record(&state), name("a"));
+        let mut analysis = CanaryAnalysis::new(&record, 0);
+        analysis.signals.before.served = past.map(|bad| sample(outcome, bad)).unwrap_or_default();
+        let mut report = OutcomeReport::default();
+        if outcome == NoResponse {
+            let mut totals = RunOutcomes { run: record.run, ..RunOutcomes::default() };
+            totals.canary =
+                SubsetOutcomes { attempts: 400, outcomes: sample(outcome, bad).outcomes };
+            report.rollouts.insert(name("orders"), totals);
+        } else {
+            let mut row = SliceRow { run: record.run, ..SliceRow::default() };
+            (row.service, row.caller) = ("orders".to_owned(), "web".to_owned());
+            (row.canary, row.sample) = (Some("a/two".to_owned()), sample(outcome, bad));
+            report.slices.push(row);
+        }
+        let counts = Comparison { canary: counts(400, 0), ..Comparison::default() };
+        analysis.add_counts(&record, &from, &GateReport { id: record.run, counts, brake: None }, 0);
+        analysis.add_outcomes(&record, &from, &report, 0);
+        let next = analysis.decide(&state, &record, HEALTHY, 10_000);
+        assert_eq!(next.is_held, next.action.is_none(), "{}", next.message);
+        next.action.into_iter().for_each(|action| record.act(action, UnixMillis(0)).unwrap());
+        record.phase
+    };
+    for outcome in [NoResponse, ServerError, Reset, ClosedEarly, Dropped] {
+        let phases = [Some(0), None, Some(400)].map(|past| phase(outcome, 400, past));
+        assert_eq!(phases, [RolledBack, Progressing, Promoted], "{outcome:?}");
+    }
+    assert_eq!([phase(Dropped, 120, Some(4)), phase(Dropped, 12, Some(0))], [RolledBack, Promoted]);
+    for outcome in [ClientError, Abandoned, ShortLived] {
+        assert_eq!([Some(0), None].map(|past| phase(outcome, 400, past)), [Promoted; 2]);
+    }
+}
+
+#[test]
 fn estimate_of_the_wait_is_at_the_observed_rate() {
     let (mut simulation, mut estimate) = (Simulation::new(&cluster(KEYS)), None);
     let both = Comparison { stable: counts(1_000, 0), canary: counts(1_000, 9) };
