@@ -76,6 +76,13 @@ fn any_of_member(rng: &mut TestRng, state: &ClusterState, since: UnixMillis) -> 
                 ..UserPart::default()
             };
             updates.retain(|update| matches!(update.id, UserPartId::Login(_)));
+            // Few states have a login of their own to imitate.
+            if updates.is_empty() && state.revision.index.is_multiple_of(2) {
+                let public_key = Some("key".to_owned());
+                let part = UserPart { public_key, has_secret: true, ..UserPart::default() };
+                let (id, secret) = (UserPartId::Login(name("shop")), SecretValue(vec![1; 32]));
+                updates.push(UserUpdate::new(id, Some(part.into()), Some(secret)));
+            }
             updates.push(UserUpdate {
                 id,
                 part: (rng.below(4) > 0).then(|| part.into()),
