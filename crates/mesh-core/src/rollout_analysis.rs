@@ -9,7 +9,7 @@ use crate::compile;
 use crate::evidence::{AttemptOutcome, Sample};
 use crate::name::{NodeName, SubsetName};
 use crate::resource::Endpoint;
-use crate::rollout::alone::AloneTally;
+use crate::rollout::alone::{AloneTally, Calls};
 use crate::rollout::history::selects;
 use crate::rollout::judge::WINDOW_MS;
 use crate::rollout::slice_verdict::{Certainty, Sides};
@@ -159,17 +159,18 @@ impl CanaryAnalysis {
         self.progress.add_turns(record, self.further_turns().saturating_sub(earlier_turns), now);
         self.open.insert(from.clone(), (now, [sums.stable.open, sums.canary.open]));
         let totals = report.rollouts.get(service).filter(|totals| totals.run == record.run);
-        let mut attempts = Sample::default();
-        if let Some(RunOutcomes { canary, .. }) = totals {
-            (attempts.count, attempts.outcomes) = (canary.attempts, canary.outcomes.clone());
-        }
-        self.attempts.add(&attempts);
+        let RunOutcomes { stable, canary, .. } = totals.cloned().unwrap_or_default();
+        let [stable, canary] = [(sums.stable, stable), (sums.canary, canary)].map(|(own, side)| {
+            let (count, outcomes) = (side.attempts, side.outcomes);
+            Calls { exchanges: own, attempts: Sample { count, outcomes, ..Sample::default() } }
+        });
+        self.attempts.add(&canary.attempts);
         if self.has_stable && record.is_judged() && weight < WEIGHT_MAX {
             self.slices.add(&rows, weight, now);
             totals.into_iter().for_each(|counts| self.outcomes.add(record, counts, now));
-            self.alone = AloneTally::default();
+            self.alone.add_stable(&stable);
         } else if record.is_judged() {
-            self.alone.add(&sums.canary, &attempts, now);
+            self.alone.add_canary(&canary, now);
         }
     }
 
@@ -255,10 +256,7 @@ impl CanaryAnalysis {
         let recent = self.slices.recent().filter(|_| record.share() < Percent::ALL);
         let decline = recent.and_then(|recent| self.signals.stable_decline(recent));
         let shared = decline.clone().and_then(|(text, is_shared)| is_shared.then_some(text));
-        // Without a past, nothing says that stable would do better, so this is no cause to roll back.
-        let usual = self.past_of_stable();
-        let broken = self.alone.judge(&usual).filter(|_| usual.count == 0);
-        match broken.or(crashes).or_else(|| self.signals.failing_calls()).or(shared) {
+        match crashes.or_else(|| self.signals.failing_calls()).or(shared) {
             Some(reason) if decision.action.is_some() || decision.needs_approval => {
                 let hint = override_hint(record);
                 let wait = RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
@@ -279,10 +277,9 @@ impl CanaryAnalysis {
             OutcomeVerdict::Doubtful(text) => (Certainty::Probable, text),
             OutcomeVerdict::Failed(text) => (Certainty::Clear, text),
         });
-        let usual = self.past_of_stable();
-        let broken = self.alone.judge(&usual).filter(|_| usual.count > 0);
-        let worst = broken
-            .map(|text| (Certainty::Clear, text))
+        let alone = self.alone.judge(&self.signals.before.served);
+        let worst = alone
+            .clone()
             .into_iter()
             .chain(of_totals)
             .chain(self.slices.judge())
@@ -303,6 +300,12 @@ impl CanaryAnalysis {
                 ));
             }
             (_, Some((Certainty::Clear, reason))) => return self.roll_back(reason.clone(), now),
+            _ if let Some((_, text)) = alone => {
+                let (service, hint) = (&record.spec.service, override_hint(record));
+                let abort = format!("run `mesh rollout abort {service}`");
+                let message = format!("holding, because {text}; {abort}, or {hint}");
+                return RolloutDecision { is_held: true, ..RolloutDecision::wait(message) };
+            }
             (NextMove::Wait(approval @ WaitReason::Approval(_)), _) => Some(approval),
             (
                 NextMove::Wait(WaitReason::Proof(..) | WaitReason::Requests(_)),
@@ -329,8 +332,8 @@ impl CanaryAnalysis {
         }
     }
 
-    /// Rolls back for `reason`, once the gates have seen the same failures. A gate that the operator has
-    /// set is then the reason, whichever report came first, and the status has its figures.
+    /// Rolls back for `reason`, once the gates have seen the same failures. An operator's gate
+    /// is then the reason, whichever report came first, and the status has its figures.
     fn roll_back(&mut self, reason: String, now: u64) -> RolloutDecision {
         let seen = self.progress.counts().canary.requests;
         let gates_lag = [&self.total.canary, &self.attempts]
@@ -402,7 +405,7 @@ impl CanaryAnalysis {
                 if self.is_pooled() && on_canary == 0 =>
             {
                 format!(
-                    "waiting cannot help while callers keep their {on_stable} connections to {}: restart a caller or recycle its pool, or run `mesh rollout promote {} --full`",
+                    "waiting cannot help while callers keep their {on_stable} connections to {}: restart a caller or recycle its pool, or check the canary yourself and run `mesh rollout promote {} --full`",
                     spec.from, spec.service
                 )
             }
@@ -476,13 +479,6 @@ impl CanaryAnalysis {
                 format_duration(timeout_ms)
             )
         })
-    }
-
-    /// Returns stable's exchanges in this run and before it.
-    fn past_of_stable(&self) -> Sample {
-        let mut past = self.total.stable.clone();
-        past.add(&self.signals.before.served);
-        past
     }
 
     /// Returns the canary's good TCP exchanges beyond one for each connection, which the gates count.

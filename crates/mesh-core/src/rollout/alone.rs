@@ -1,60 +1,122 @@
 //! Judges a canary that has all the traffic, when only stable's past is left to compare with.
 //!
-//! The traffic may have changed since, so only exchanges that the canary did not serve at all count.
-//! The gates miss some of those: a refusal is fast, and a connection that is closed at once has opened.
+//! The traffic may have changed since, so only calls that the canary did not serve at all count.
+//! The gates miss some: a refusal is fast, and a connection that is closed or hangs has opened.
 
 use super::judge::WINDOW_MS;
-use super::signals::rise;
-use crate::evidence::{AttemptOutcome, Sample};
+use super::signals::has_risen;
+use super::slice_verdict::Certainty::{self, Clear, Probable};
+use crate::evidence::AttemptOutcome::{
+    self, Abandoned, ClosedEarly, ConnectFailed, Dropped, Hanging, NoResponse, Reset, Unreachable,
+};
+use crate::evidence::Sample;
 
-/// The canary's exchanges while stable had none. Ephemeral. Times are monotonic milliseconds.
+/// With this many exchanges of stable in this run, the time before the run is not needed.
+const OWN_PAST_MIN: u64 = 100;
+const HANGING_US: u64 = 5_000_000;
+const MOST: f64 = 0.5;
+
+/// The calls to one side. A TCP connection is one attempt, and has any number of exchanges.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Calls {
+    pub(crate) exchanges: Sample,
+    pub(crate) attempts: Sample,
+}
+
+impl Calls {
+    fn add(&mut self, other: &Self) {
+        self.exchanges.add(&other.exchanges);
+        self.attempts.add(&other.attempts);
+    }
+
+    /// Returns the exchanges, and the connections that did not open or on which callers only sent.
+    fn all(&self) -> Sample {
+        let [known, all] = [&self.exchanges, &self.attempts]
+            .map(|sample| count(sample, &[NoResponse, Unreachable, ConnectFailed]));
+        let mut calls = self.exchanges.clone();
+        calls.record((Unreachable, 0), all.saturating_sub(known));
+        calls.count = calls.count.max(self.attempts.count);
+        calls
+    }
+}
+
+/// The canary's calls since stable last had any. Ephemeral. Times are monotonic milliseconds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AloneTally {
-    total: Sample,
-    recent: Sample,
+    stable: Calls,
+    total: Calls,
+    recent: Calls,
     recent_since: u64,
 }
 
 impl AloneTally {
-    /// Adds the `exchanges` and the `attempts` of one report at `now`.
-    pub(crate) fn add(&mut self, exchanges: &Sample, attempts: &Sample, now: u64) {
-        use AttemptOutcome::{ConnectFailed, NoResponse, Unreachable};
-        if now.saturating_sub(self.recent_since) >= WINDOW_MS {
-            (self.recent, self.recent_since) = (Sample::default(), now);
-        }
-        // A TCP connection that failed to open is only among the attempts.
-        let [known, all] = [exchanges, attempts].map(|sample| {
-            sample.count_where(|outcome, _| {
-                matches!(outcome, NoResponse | Unreachable | ConnectFailed)
-            })
-        });
-        let mut calls = exchanges.clone();
-        calls.record((Unreachable, 0), all.saturating_sub(known));
-        // So is one on which the caller only sends.
-        calls.count = calls.count.max(attempts.count);
-        self.total.add(&calls);
-        self.recent.add(&calls);
+    /// Adds the calls to stable of a period in which both sides had traffic.
+    pub(crate) fn add_stable(&mut self, calls: &Calls) {
+        self.stable.add(calls);
+        (self.total, self.recent) = Default::default();
     }
 
-    /// Says how the canary breaks clearly more exchanges than `usual` has broken ones, if it does.
-    pub(crate) fn judge(&self, usual: &Sample) -> Option<String> {
-        let is_broken = |outcome: AttemptOutcome, code| {
-            outcome.is_failure(code)
-                || matches!(outcome, AttemptOutcome::ClosedEarly | AttemptOutcome::Dropped)
-        };
-        let canary = [&self.recent, &self.total]
-            .into_iter()
-            .find(|canary| rise(canary, usual, is_broken).is_some())?;
-        let broken = canary.outcomes.iter().filter(|one| is_broken(one.outcome, one.code));
-        let commonest = broken.max_by_key(|one| one.count)?;
-        let what = commonest.outcome.describe(commonest.code);
-        let past = match usual.count {
-            0 => "no earlier traffic shows whether that is usual".to_owned(),
-            all => {
-                let same = usual.count_where(|outcome, _| outcome == commonest.outcome);
-                format!("earlier on stable {same} of {all}")
-            }
-        };
-        Some(format!("{} of {} calls {what}, and {past}", commonest.count, canary.count))
+    /// Adds calls to the canary at `now`.
+    pub(crate) fn add_canary(&mut self, calls: &Calls, now: u64) {
+        if now.saturating_sub(self.recent_since) >= WINDOW_MS {
+            (self.recent, self.recent_since) = (Calls::default(), now);
+        }
+        self.total.add(calls);
+        self.recent.add(calls);
     }
+
+    /// Says what speaks against the canary. `before` has the service's exchanges before the run.
+    pub(crate) fn judge(&self, before: &Sample) -> Option<(Certainty, String)> {
+        let found = [&self.recent, &self.total].into_iter().flat_map(|it| self.faults(it, before));
+        found.flatten().max_by_key(|(certainty, _)| *certainty)
+    }
+
+    fn faults(&self, canary: &Calls, before: &Sample) -> [Option<(Certainty, String)>; 6] {
+        let (calls, mut past) = (canary.all(), self.stable.all());
+        let closes = |sample: &Sample| count(sample, &[ClosedEarly, Dropped]);
+        let mut sure_closes = closes(&past);
+        if past.count < OWN_PAST_MIN {
+            past.add(before);
+            // Outside a rollout, agents also count a close that follows a reply.
+            let replies = before.count - before.count_where(|_, _| true);
+            sure_closes = sure_closes.saturating_add(closes(before).saturating_sub(replies));
+        }
+        let if_known = |usual: &Sample| if usual.count > 0 { Clear } else { Probable };
+        let (failed, closed) = ((calls.failed(), calls.count), (closes(&calls), calls.count));
+        let unanswered = (count(&calls, &[Abandoned, Hanging]), calls.count);
+        let waits = count(&past, &[Abandoned, Hanging])
+            .saturating_add(past.waiting)
+            .saturating_add(past.time.at_least(HANGING_US));
+        // Without a past, a TCP connection that hangs looks like one on which callers only send.
+        let may_hang = past.count > 0 || calls.connections == 0;
+        let [resets, usual_resets] = [canary, &self.stable]
+            .map(|side| (count(&side.attempts, &[Reset]), side.attempts.count));
+        let (of, early) = (past.count, "were closed without a reply");
+        [
+            rise(Probable, "failed", failed, (past.failed(), of), 0.0),
+            rise(Clear, "failed", failed, (past.failed(), of), if of > 0 { 0.0 } else { MOST }),
+            rise(Probable, early, closed, (sure_closes, of), 0.0),
+            rise(if_known(&past), early, closed, (closes(&past), of), 0.0),
+            rise(if_known(&past), "got no reply in time", unanswered, (waits.min(of), of), MOST)
+                .filter(|_| may_hang),
+            rise(if_known(&self.stable.attempts), "were reset", resets, usual_resets, 0.0),
+        ]
+    }
+}
+
+fn count(sample: &Sample, outcomes: &[AttemptOutcome]) -> u64 {
+    sample.count_where(|outcome, _| outcomes.contains(&outcome))
+}
+
+/// Describes the `own` bad calls, if their share is clearly above the `usual` one and `floor`.
+fn rise(
+    certainty: Certainty, what: &str, own: (u64, u64), usual: (u64, u64), floor: f64,
+) -> Option<(Certainty, String)> {
+    has_risen(own, usual, floor).then(|| {
+        let past = match usual {
+            (_, 0) => "no earlier traffic shows whether that is usual".to_owned(),
+            (bad, of) => format!("earlier on stable {bad} of {of}"),
+        };
+        (certainty, format!("{} of {} calls {what}, and {past}", own.0, own.1))
+    })
 }

@@ -108,16 +108,20 @@ impl ServiceSignals {
 }
 
 /// Returns the figures, if clearly more of `recent` are bad than of `before`.
-pub(super) fn rise(
+fn rise(
     recent: &Sample, before: &Sample, is_bad: impl Fn(AttemptOutcome, u8) -> bool,
 ) -> Option<String> {
     let [bad, usual] = [recent, before].map(|side| side.count_where(&is_bad));
-    let share = usual as f64 / before.count.max(1) as f64;
-    let bound = (2.0 * share + MARGIN).min(share.midpoint(1.0));
-    // A callee that is new has no past to excuse it.
-    let differs = before.count == 0
-        || excess_evidence((bad, recent.count), (usual, before.count)) >= STEP_EVIDENCE;
-    (differs && bound < 1.0 && evidence(bad, recent.count, bound) >= ROLLBACK_EVIDENCE).then(|| {
+    has_risen((bad, recent.count), (usual, before.count), 0.0).then(|| {
         format!("{bad} of {}, and before the rollout {usual} of {}", recent.count, before.count)
     })
+}
+
+/// Returns whether `bad` of `of` are a clearly higher share than the usual one, and than `floor`.
+pub(super) fn has_risen((bad, of): (u64, u64), (usual, usual_of): (u64, u64), floor: f64) -> bool {
+    let share = usual as f64 / usual_of.max(1) as f64;
+    let bound = (2.0 * share + MARGIN).min(share.midpoint(1.0)).max(floor);
+    // What is new has no past to excuse it.
+    let differs = usual_of == 0 || excess_evidence((bad, of), (usual, usual_of)) >= STEP_EVIDENCE;
+    differs && bound < 1.0 && evidence(bad, of, bound) >= ROLLBACK_EVIDENCE
 }

@@ -280,7 +280,7 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
         let mut analysis = CanaryAnalysis::new(&record, 0);
         analysis.signals.before.served = past.map(|bad| sample(outcome, bad)).unwrap_or_default();
         let mut report = OutcomeReport::default();
-        if outcome == NoResponse {
+        if matches!(outcome, NoResponse | Reset) {
             let mut totals = RunOutcomes { run: record.run, ..RunOutcomes::default() };
             totals.canary =
                 SubsetOutcomes { attempts: 400, outcomes: sample(outcome, bad).outcomes };
@@ -299,14 +299,21 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
         next.action.into_iter().for_each(|action| record.act(action, UnixMillis(0)).unwrap());
         record.phase
     };
-    for outcome in [NoResponse, ServerError, Reset, ClosedEarly, Dropped] {
-        let phases = [Some(0), None, Some(400)].map(|past| phase(outcome, 400, past));
-        assert_eq!(phases, [RolledBack, Progressing, Promoted], "{outcome:?}");
+    let kinds = [
+        (&[NoResponse, ServerError][..], [RolledBack, RolledBack, Promoted]),
+        (&[ClosedEarly, Dropped, Abandoned, Hanging], [RolledBack, Progressing, Promoted]),
+        (&[ClientError, ShortLived], [Promoted; 3]),
+    ];
+    for (outcomes, expected) in kinds {
+        for outcome in outcomes {
+            let phases = [Some(0), None, Some(400)].map(|past| phase(*outcome, 400, past));
+            assert_eq!(phases, expected, "{outcome:?}");
+        }
     }
     assert_eq!([phase(Dropped, 120, Some(4)), phase(Dropped, 12, Some(0))], [RolledBack, Promoted]);
-    for outcome in [ClientError, Abandoned, ShortLived] {
-        assert_eq!([Some(0), None].map(|past| phase(outcome, 400, past)), [Promoted; 2]);
-    }
+    assert_eq!([phase(ServerError, 80, None), phase(Abandoned, 80, None)], [Progressing, Promoted]);
+    // The earlier closes may have followed replies, and nothing earlier counts resets of attempts.
+    assert_eq!([phase(ClosedEarly, 80, Some(100)), phase(Reset, 80, Some(80))], [Progressing; 2]);
 }
 
 #[test]
