@@ -71,15 +71,15 @@ impl AloneTally {
         found.flatten().max_by_key(|(certainty, _)| *certainty)
     }
 
-    fn faults(&self, canary: &Calls, before: &Sample) -> [Option<(Certainty, String)>; 6] {
+    fn faults(&self, canary: &Calls, before: &Sample) -> [Option<(Certainty, String)>; 5] {
         let (calls, mut past) = (canary.all(), self.stable.all());
         let closes = |sample: &Sample| count(sample, &[ClosedEarly, Dropped]);
-        let mut sure_closes = closes(&past);
+        let mut usual_closes = closes(&past);
         if past.count < OWN_PAST_MIN {
             past.add(before);
             // Outside a rollout, agents also count a close that follows a reply.
             let replies = before.count - before.count_where(|_, _| true);
-            sure_closes = sure_closes.saturating_add(closes(before).saturating_sub(replies));
+            usual_closes = usual_closes.saturating_add(closes(before).saturating_sub(replies));
         }
         let if_known = |usual: &Sample| if usual.count > 0 { Clear } else { Probable };
         let (failed, closed) = ((calls.failed(), calls.count), (closes(&calls), calls.count));
@@ -87,18 +87,15 @@ impl AloneTally {
         let waits = count(&past, &[Abandoned, Hanging])
             .saturating_add(past.waiting)
             .saturating_add(past.time.at_least(HANGING_US));
-        // Without a past, a TCP connection that hangs looks like one on which callers only send.
-        let may_hang = past.count > 0 || calls.connections == 0;
         let [resets, usual_resets] = [canary, &self.stable]
             .map(|side| (count(&side.attempts, &[Reset]), side.attempts.count));
         let (of, early) = (past.count, "were closed without a reply");
         [
             rise(Probable, "failed", failed, (past.failed(), of), 0.0),
             rise(Clear, "failed", failed, (past.failed(), of), if of > 0 { 0.0 } else { MOST }),
-            rise(Probable, early, closed, (sure_closes, of), 0.0),
-            rise(if_known(&past), early, closed, (closes(&past), of), 0.0),
-            rise(if_known(&past), "got no reply in time", unanswered, (waits.min(of), of), MOST)
-                .filter(|_| may_hang),
+            rise(if_known(&past), early, closed, (usual_closes, of), 0.0),
+            // A connection on which callers only send waits, and ends no exchange.
+            rise(if_known(&past), "got no reply in time", unanswered, (waits, of.max(waits)), MOST),
             rise(if_known(&self.stable.attempts), "were reset", resets, usual_resets, 0.0),
         ]
     }
@@ -114,7 +111,7 @@ fn rise(
 ) -> Option<(Certainty, String)> {
     has_risen(own, usual, floor).then(|| {
         let past = match usual {
-            (_, 0) => "no earlier traffic shows whether that is usual".to_owned(),
+            (_, 0) => "nothing shows whether that is usual on stable".to_owned(),
             (bad, of) => format!("earlier on stable {bad} of {of}"),
         };
         (certainty, format!("{} of {} calls {what}, and {past}", own.0, own.1))

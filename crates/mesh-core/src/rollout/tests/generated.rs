@@ -289,6 +289,7 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
             let mut row = SliceRow { run: record.run, ..SliceRow::default() };
             (row.service, row.caller) = ("orders".to_owned(), "web".to_owned());
             (row.canary, row.sample) = (Some("a/two".to_owned()), sample(outcome, bad));
+            row.sample.connections = 400;
             report.slices.push(row);
         }
         let counts = Comparison { canary: counts(400, 0), ..Comparison::default() };
@@ -313,7 +314,8 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
     assert_eq!([phase(Dropped, 120, Some(4)), phase(Dropped, 12, Some(0))], [RolledBack, Promoted]);
     assert_eq!([phase(ServerError, 80, None), phase(Abandoned, 80, None)], [Progressing, Promoted]);
     // The earlier closes may have followed replies, and nothing earlier counts resets of attempts.
-    assert_eq!([phase(ClosedEarly, 80, Some(100)), phase(Reset, 80, Some(80))], [Progressing; 2]);
+    assert_eq!(phase(ClosedEarly, 80, Some(100)), RolledBack);
+    assert_eq!(phase(Reset, 80, Some(80)), Progressing);
 }
 
 #[test]
