@@ -26,7 +26,8 @@ from = ["web"]
 [[limit.orders]]
 name = "share"
 rate = "100/s"
-burst = 10
+# A host loses what it would have earned while its bucket is full, as when the client stalls.
+burst = 60
 scope = "mesh"
 http = [{ path_prefix = "/share" }]
 
