@@ -229,7 +229,7 @@ impl CanaryAnalysis {
             (decision.action, self.open_connections())
         {
             decision.message +=
-                &format!("; {open} connections stay on {} until you stop it", record.spec.to);
+                &format!("; {} keeps {} until you stop it", record.spec.to, connections(open));
         }
         if is_hotfix && decision.action.is_none() {
             let (service, stable, canary) =
@@ -405,16 +405,19 @@ impl CanaryAnalysis {
                 if self.is_pooled() && on_canary == 0 =>
             {
                 format!(
-                    "waiting cannot help while callers keep their {on_stable} connections to {}: restart a caller or recycle its pool, or check the canary yourself and run `mesh rollout promote {} --full`",
-                    spec.from, spec.service
+                    "waiting cannot help while callers keep their {} to {}: restart a caller or recycle its pool, or check the canary yourself and run `mesh rollout promote {} --full`",
+                    connections(on_stable),
+                    spec.from,
+                    spec.service
                 )
             }
             WaitReason::Proof(..) | WaitReason::Requests(_)
                 if on_canary > 0 && unanswered_ms >= UNANSWERED_MS =>
             {
                 format!(
-                    "waiting may not help: {} has sent no reply on its {on_canary} connections for {} s; if it hangs, run `mesh rollout abort {service}`, and if its callers only send, check it yourself and run `mesh rollout promote {service} --full`",
+                    "waiting may not help: {} has sent no reply on its {} for {} s; if it hangs, run `mesh rollout abort {service}`, and if its callers only send, check it yourself and run `mesh rollout promote {service} --full`",
                     spec.to,
+                    connections(on_canary),
                     unanswered_ms / 1000,
                     service = spec.service
                 )
@@ -447,8 +450,7 @@ impl CanaryAnalysis {
             if self.total.canary.count == 0 {
                 "no new connection has reached the canary".clone_into(&mut reason);
             }
-            reason +=
-                &format!("; {on_stable} connections stay on {} until they close", record.spec.from);
+            reason += &format!("; {} still has {}", record.spec.from, connections(on_stable));
         }
         if let [first, others @ ..] = &*self.slices.unseen() {
             reason += &format!("; not compared: {first}");
@@ -514,6 +516,10 @@ fn is_backlogged(outcome: AttemptOutcome, _code: u8) -> bool {
 
 fn doubt(record: &RolloutRecord, difference: &str) -> String {
     format!("waiting for more evidence: {difference}; {}", override_hint(record))
+}
+
+fn connections(count: u64) -> String {
+    format!("{count} connection{}", if count == 1 { "" } else { "s" })
 }
 
 fn override_hint(record: &RolloutRecord) -> String {

@@ -241,6 +241,7 @@ impl RolloutController {
         const REPORTED_AFTER_MS: u64 = 15_000;
         let ((table, _), now) = (self.lock(), self.agents.now().0);
         let warning = |(service, (since, reason)): (&ServiceName, &(u64, String))| {
+            let reason = reason.trim_start_matches("holding, because ");
             let message = format!("the rollout of {service} is held: {reason}");
             let fix = remedy::end_hold(service).into();
             let warning = Condition::warning("rollout_held", Some(service.clone()), message, fix);
