@@ -1,5 +1,5 @@
 """Responds with its port. `PUT /MODE` sets how it misbehaves: good, flaky, slow, truncated,
-missing, hanging or reset.
+missing, hanging, reset, closed or once.
 """
 
 import socket
@@ -16,6 +16,7 @@ class Handler(BaseHTTPRequestHandler):
     wbufsize = -1
     mode = "good"
     numbers = count()
+    has_responded = False
 
     def do_PUT(self) -> None:
         Handler.mode = self.path[1:]
@@ -30,6 +31,9 @@ class Handler(BaseHTTPRequestHandler):
             self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self.close_connection = True
             socket.socket(fileno=self.connection.detach()).close()
+            return
+        if self.mode == "closed" or (self.mode == "once" and self.has_responded):
+            self.close_connection = True
             return
         if self.mode == "missing" or self.path == "/missing":
             self.respond(404)
@@ -47,6 +51,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
         self.close_connection |= truncated
+        self.has_responded = True
 
 
 if __name__ == "__main__":

@@ -173,7 +173,48 @@ def test_canary_that_passes_its_gates_but_differs_is_rolled_back(release, mode, 
     assert "release v2 of service orders was rolled back" in status
 
 
-def test_tcp_canary_that_breaks_only_with_all_traffic_is_rolled_back(release):
+def talk_until_stopped(processes, caller, service, status):
+    """Sends two requests on each connection until the rollout is held or has ended."""
+
+    def is_stopped():
+        for _ in range(20):
+            with closing(caller.connect(service)) as connection, suppress(OSError, HTTPException):
+                for _ in range(2):
+                    connection.request("GET", "/")
+                    connection.getresponse().read()
+        now = status()
+        return now["phase"] != "progressing" or now["message"].startswith("holding")
+
+    processes.wait_until("it is stopped", is_stopped)
+    return status()
+
+
+def test_tcp_canary_that_closes_after_its_first_reply_is_rolled_back(release):
+    release.set_canary("once")
+    release.start(HALF, 'protocol = "tcp"')
+    end = talk_until_stopped(release.processes, release.caller, "orders", release.status)
+    assert end["phase"] == "rolled_back"
+    assert "last message unanswered, and on stable 0 of" in end["message"]
+
+
+@pytest.mark.parametrize("mode", ["closed", pytest.param("once", marks=pytest.mark.slow)])
+def test_tcp_canary_with_all_traffic_is_held_if_stable_has_no_past(deployed, mode):
+    service = f"new-{mode}"
+    caller, status = release_other(deployed, service, "tcp", "canary", "canary")
+    deployed.cluster.mesh("rollout", "promote", service)
+    deployed.cluster.mesh("wait")
+    with closing(caller.connect(service)) as connection:
+        connection.request("PUT", f"/{mode}")
+        connection.getresponse().read()
+    end = talk_until_stopped(deployed.processes, caller, service, status)
+    assert end["phase"] == "progressing"
+    assert "whether that is usual on stable" in end["message"]
+
+
+@pytest.mark.parametrize(
+    "mode", ["reset", *(pytest.param(one, marks=pytest.mark.slow) for one in ("closed", "hanging"))]
+)
+def test_tcp_canary_that_breaks_only_with_all_traffic_is_rolled_back(release, mode):
     release.start(HALF, 'protocol = "tcp"')
 
     def has_compared():
@@ -182,11 +223,11 @@ def test_tcp_canary_that_breaks_only_with_all_traffic_is_rolled_back(release):
 
     release.processes.wait_until("stable has served", has_compared)
     release.command("promote")
-    release.set_canary("reset")
+    release.set_canary(mode)
 
     def is_rolled_back():
         for _ in range(20):
-            send(release)
+            send(release, timeout=0.3 if mode == "hanging" else 60)
         return release.status()["phase"] == "rolled_back"
 
     release.processes.wait_until("it is rolled back", is_rolled_back)

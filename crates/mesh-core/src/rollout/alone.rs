@@ -6,6 +6,7 @@
 use super::judge::WINDOW_MS;
 use super::signals::has_risen;
 use super::slice_verdict::Certainty::{self, Clear, Probable};
+use super::slice_verdict::{cut_short, describe_usual};
 use crate::evidence::AttemptOutcome::{
     self, Abandoned, ClosedEarly, ConnectFailed, Dropped, Hanging, NoResponse, Reset, Unreachable,
 };
@@ -71,9 +72,13 @@ impl AloneTally {
         found.flatten().max_by_key(|(certainty, _)| *certainty)
     }
 
-    fn faults(&self, canary: &Calls, before: &Sample) -> [Option<(Certainty, String)>; 5] {
+    fn faults(&self, canary: &Calls, before: &Sample) -> [Option<(Certainty, String)>; 6] {
         let (calls, mut past) = (canary.all(), self.stable.all());
-        let closes = |sample: &Sample| count(sample, &[ClosedEarly, Dropped]);
+        // The resets of attempts cover those that follow a reply.
+        let closes = |sample: &Sample| {
+            sample
+                .count_where(|outcome, code| matches!((outcome, code), (ClosedEarly | Dropped, 0)))
+        };
         let mut usual_closes = closes(&past);
         if past.count < OWN_PAST_MIN {
             past.add(before);
@@ -97,6 +102,7 @@ impl AloneTally {
             // A connection on which callers only send waits, and ends no exchange.
             rise(if_known(&past), "got no reply in time", unanswered, (waits, of.max(waits)), MOST),
             rise(if_known(&self.stable.attempts), "were reset", resets, usual_resets, 0.0),
+            cut_short(&canary.exchanges, &self.stable.exchanges, 1),
         ]
     }
 }
@@ -110,10 +116,7 @@ fn rise(
     certainty: Certainty, what: &str, own: (u64, u64), usual: (u64, u64), floor: f64,
 ) -> Option<(Certainty, String)> {
     has_risen(own, usual, floor).then(|| {
-        let past = match usual {
-            (_, 0) => "nothing shows whether that is usual on stable".to_owned(),
-            (bad, of) => format!("earlier on stable {bad} of {of}"),
-        };
+        let past = describe_usual("earlier on stable", usual);
         (certainty, format!("{} of {} calls {what}, and {past}", own.0, own.1))
     })
 }

@@ -5,7 +5,7 @@ use super::bodies::BodyCounts;
 use super::judge::{BAD_MIN, STEP_EVIDENCE};
 use crate::evidence::{
     AttemptOutcome, Bound, Measure, OutcomeCount, Sample, Tolerance, bounds, evidence,
-    excess_evidence, format_time, threshold,
+    excess_evidence, format_time, highest_plausible_share, threshold,
 };
 
 /// Times are counted in buckets, which raise the slowdown by up to half. A tripled time is beyond that.
@@ -26,6 +26,10 @@ const SLOW_MIN: u64 = 12;
 pub(super) const TELLING_COUNT: u64 = 15;
 /// If stable takes this many microseconds, connections may be shorter because the canary is faster.
 const SLOW_TURN_US: u64 = 100_000;
+/// The share of connections in which a close may overtake the caller's on one side only.
+const CUT_BY_CHANCE: f64 = 0.1;
+/// The share of connections that a canary may cut short if stable has had none.
+const CUT_WITHOUT_PAST: f64 = 0.25;
 
 /// The exchanges of both subsets in the same period.
 #[derive(Clone, Debug, Default)]
@@ -86,6 +90,9 @@ impl Sides {
         opened.stable = take_short_connections(&mut turns.stable);
         opened.canary = take_short_connections(&mut turns.canary);
         let mut found = turns.compare(slices, "TCP exchanges");
+        let cut = cut_short(&self.canary, &self.stable, slices.all);
+        let cut = cut.filter(|_| self.stable.connections > 0);
+        found.extend(cut.map(|(certainty, text)| Difference { certainty, evidence: 0.0, text }));
         if self.stable.time.percentile(90) < Some(SLOW_TURN_US) {
             found.extend(opened.compare(slices, "connections"));
         }
@@ -216,6 +223,50 @@ pub(super) fn is_worse(outcome: AttemptOutcome, code: u8, measure: Measure) -> b
             outcome.is_failure(code) && !own.is_failure(own_code)
         }
         Measure::Outcome(..) | Measure::Failures | Measure::Closes => false,
+    }
+}
+
+/// Finds a canary that closes connections after a reply although their callers have more to say,
+/// more often than stable or after fewer replies. A last word such as `QUIT` can look the same.
+pub(super) fn cut_short(
+    canary: &Sample, stable: &Sample, slices: usize,
+) -> Option<(Certainty, String)> {
+    let count = |side: &Sample, replies: u8| {
+        let is_cut =
+            |outcome, code| outcome == AttemptOutcome::ShortLived && (1..=replies).contains(&code);
+        let cut = side.count_where(is_cut);
+        (cut, side.connections.max(cut))
+    };
+    let differs = |&replies: &u8| {
+        let ((cut, of), (usual, usual_of)) = (count(canary, replies), count(stable, replies));
+        let share = highest_plausible_share(usual, usual_of);
+        let bound = (2.0 * share).min(share.midpoint(1.0)).max(CUT_BY_CHANCE);
+        let bound = if usual_of == 0 { CUT_WITHOUT_PAST } else { bound };
+        cut >= BAD_MIN
+            && bound < 1.0
+            && evidence(cut, of, bound) >= threshold(STEP_EVIDENCE, slices)
+    };
+    let all = AttemptOutcome::CUT_REPLIES_MAX;
+    let replies = (1..=all).rev().find(differs)?;
+    let ((cut, of), usual) = (count(canary, replies), count(stable, replies));
+    let is_clear = replies == all
+        && highest_plausible_share(usual.0, usual.1) < CUT_BY_CHANCE
+        && evidence(cut, of, 0.5) >= threshold(ROLLBACK_EVIDENCE, slices);
+    let when = match replies == all {
+        true => String::new(),
+        false => format!(" before reply {}", replies + 1),
+    };
+    let what = format!("were closed{when} with the caller's last message unanswered");
+    let text =
+        format!("{cut} of {of} connections {what}, and {}", describe_usual("on stable", usual));
+    Some((if is_clear { Certainty::Clear } else { Certainty::Probable }, text))
+}
+
+/// Describes how many of stable's calls were bad, `when` it had any.
+pub(super) fn describe_usual(when: &str, usual: (u64, u64)) -> String {
+    match usual {
+        (_, 0) => "only a step below 100% would show whether that is usual on stable".to_owned(),
+        (bad, of) => format!("{when} {bad} of {of}"),
     }
 }
 

@@ -138,6 +138,8 @@ struct AllTurns {
     unanswered_max: u64,
     backlog: Option<Box<Backlog>>,
     is_closing: bool,
+    /// The callee has replied and closed early. Only the end shows whether the caller had finished.
+    is_short: bool,
     gate: Option<Arc<GateAttempt>>,
 }
 
@@ -166,6 +168,7 @@ impl AllTurns {
             unanswered_max: 0,
             backlog: None,
             is_closing: false,
+            is_short: false,
             gate,
         }
     }
@@ -246,11 +249,12 @@ impl AllTurns {
         let mut counts = self.series.counts();
         end_wait(&mut counts, self.wait.take());
         counts.end(Some((outcome, 0)), time);
-        if let Some(judged) = &mut counts.judged {
-            // After a reply, chance decides which side closes first.
-            let is_short = is_early && self.replies > 0 && closer == Closer::Callee;
-            let outcome = if is_short { AttemptOutcome::ShortLived } else { outcome };
-            judged.end(Some((outcome, 0)), time, self.gate.as_deref());
+        // After a reply, chance decides which side closes first.
+        let by_callee = is_early && self.replies > 0 && closer != Closer::Caller;
+        self.is_short = by_callee && closer == Closer::Callee;
+        if let Some(judged) = counts.judged.as_mut().filter(|_| !self.is_short) {
+            let outcome = if by_callee { AttemptOutcome::RESET_AFTER_REPLY } else { (outcome, 0) };
+            judged.end(Some(outcome), time, self.gate.as_deref());
         }
     }
 }
@@ -260,6 +264,13 @@ impl Drop for AllTurns {
         let mut counts = self.series.counts();
         end_wait(&mut counts, self.wait);
         counts.sample.open -= 1;
+        if let Some(judged) = counts.judged.as_mut().filter(|_| self.is_short) {
+            let outcome = match self.unanswered {
+                0 => (AttemptOutcome::ShortLived, 0),
+                _ => AttemptOutcome::cut_short(self.replies),
+            };
+            judged.end(Some(outcome), None, self.gate.as_deref());
+        }
     }
 }
 
@@ -294,6 +305,38 @@ mod tests {
                 expected,
                 "{replied_for} s, {batch} at a time"
             );
+        }
+    }
+
+    #[test]
+    fn early_close_is_judged_by_the_replies_and_by_what_the_caller_still_sends() {
+        let (short, cut) = ((AttemptOutcome::ShortLived, 0), AttemptOutcome::cut_short);
+        // The caller writes (>), and the callee writes (<), closes (x) or resets (r).
+        for (events, expected) in [
+            ("<>x", cut(1)),
+            ("<x>", cut(1)),
+            ("<><>x", cut(2)),
+            ("<x", short),
+            ("><x", short),
+            (">x", (AttemptOutcome::ClosedEarly, 0)),
+            (">r", (AttemptOutcome::ClosedEarly, 0)),
+            ("><r", AttemptOutcome::RESET_AFTER_REPLY),
+        ] {
+            let series =
+                ExchangeTable::default().series(ExchangeLabels::of_connection("web", "db"));
+            series.counts().judged.get_or_insert_default();
+            let mut turns = AllTurns::open(series.clone(), None);
+            turns.opened_at += Duration::from_secs(60);
+            events.chars().for_each(|event| match event {
+                '>' => turns.sent(5),
+                '<' => turns.received(5),
+                'x' => turns.close(Closer::Callee),
+                _ => turns.close(Closer::CalleeReset),
+            });
+            drop(turns);
+            let judged = series.counts().judged.take().unwrap().sample;
+            let outcomes = Vec::from_iter(judged.outcomes.iter().map(|it| (it.outcome, it.code)));
+            assert_eq!(outcomes, [expected], "{events}");
         }
     }
 

@@ -319,6 +319,33 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
 }
 
 #[test]
+fn tcp_canary_that_cuts_connections_short_more_often_or_sooner_is_stopped() {
+    let traffic = Traffic { rate: 3, routes: 0, spread: 1.0 };
+    // The share and the replies on stable and on the canary, and when the canary begins to differ.
+    for (sides, from_ms, phase) in [
+        ([(0.0, 1), (0.9, 1)], 0, RolledBack),
+        ([(0.0, 1), (0.9, 30)], 130_000, RolledBack),
+        ([(0.0, 1), (0.4, 3)], 0, Progressing),
+        ([(0.0, 1), (0.4, 3)], 130_000, Progressing),
+        ([(0.9, 3), (0.9, 2)], 0, Progressing),
+        ([(0.0, 1), (0.05, 1)], 0, Promoted),
+        ([(0.5, 3), (0.6, 3)], 0, Promoted),
+        ([(0.9, 3), (0.9, 3)], 0, Promoted),
+        ([(0.9, 3), (0.9, 4)], 0, Promoted),
+    ] {
+        let keys = "steps = [50, 100]\nevery = '120s'\ngates = ['errors < 5%']\n";
+        let end = Simulation::new(&cluster(keys)).run(&mut TestRng(1), traffic, |request| {
+            let differs = request.is_canary && request.at_ms >= from_ms;
+            let (share, replies) = sides[usize::from(differs)];
+            let replies = if request.chance < share { replies } else { 0 };
+            ((request.chance < 0.9).then_some(AttemptOutcome::cut_short(replies)), 1.0)
+        });
+        assert_eq!(end.record.phase, phase, "{sides:?}: {}", end.message);
+        assert_eq!(end.message.contains("last message"), phase != Promoted, "{}", end.message);
+    }
+}
+
+#[test]
 fn estimate_of_the_wait_is_at_the_observed_rate() {
     let (mut simulation, mut estimate) = (Simulation::new(&cluster(KEYS)), None);
     let both = Comparison { stable: counts(1_000, 0), canary: counts(1_000, 9) };
