@@ -102,7 +102,8 @@ impl AloneTally {
             // A connection on which callers only send waits, and ends no exchange.
             rise(if_known(&past), "got no reply in time", unanswered, (waits, of.max(waits)), MOST),
             rise(if_known(&self.stable.attempts), "were reset", resets, usual_resets, 0.0),
-            cut_short(&canary.exchanges, &self.stable.exchanges, 1),
+            cut_short(&canary.exchanges, &self.stable.exchanges, 1)
+                .filter(|(certainty, _)| *certainty > Certainty::Hint),
         ]
     }
 }

@@ -1,5 +1,7 @@
 //! Applies the comparison of `evidence` to one slice of a rollout's traffic.
 
+use std::cmp::Reverse;
+
 use super::ROLLBACK_EVIDENCE;
 use super::bodies::BodyCounts;
 use super::judge::{BAD_MIN, STEP_EVIDENCE};
@@ -28,8 +30,6 @@ pub(super) const TELLING_COUNT: u64 = 15;
 const SLOW_TURN_US: u64 = 100_000;
 /// The share of connections in which a close may overtake the caller's on one side only.
 const CUT_BY_CHANCE: f64 = 0.1;
-/// The share of connections that a canary may cut short if stable has had none.
-const CUT_WITHOUT_PAST: f64 = 0.25;
 
 /// The exchanges of both subsets in the same period.
 #[derive(Clone, Debug, Default)]
@@ -237,35 +237,40 @@ pub(super) fn cut_short(
         let cut = side.count_where(is_cut);
         (cut, side.connections.max(cut))
     };
-    let differs = |&replies: &u8| {
+    let certainty = |replies: u8| {
         let ((cut, of), (usual, usual_of)) = (count(canary, replies), count(stable, replies));
-        let share = highest_plausible_share(usual, usual_of);
+        let share = if usual_of == 0 { 0.0 } else { highest_plausible_share(usual, usual_of) };
         let bound = (2.0 * share).min(share.midpoint(1.0)).max(CUT_BY_CHANCE);
-        let bound = if usual_of == 0 { CUT_WITHOUT_PAST } else { bound };
-        cut >= BAD_MIN
-            && bound < 1.0
-            && evidence(cut, of, bound) >= threshold(STEP_EVIDENCE, slices)
+        let against = (bound < 1.0).then(|| evidence(cut, of, bound)).filter(|it| *it > 0.0)?;
+        let [step, rollback] = [STEP_EVIDENCE, ROLLBACK_EVIDENCE].map(|it| threshold(it, slices));
+        let differs = usual_of == 0 || excess_evidence((cut, of), (usual, usual_of)) >= step;
+        let is_rare = usual_of > 0 && share < CUT_BY_CHANCE;
+        let certainty = match cut >= BAD_MIN {
+            true if is_rare && evidence(cut, of, 0.5) >= rollback => Certainty::Clear,
+            true if against >= step => Certainty::Probable,
+            true if differs => Certainty::Apparent,
+            _ => Certainty::Hint,
+        };
+        Some((certainty, cut, Reverse(replies)))
     };
     let all = AttemptOutcome::CUT_REPLIES_MAX;
-    let replies = (1..=all).rev().find(differs)?;
+    let (certainty, _, Reverse(replies)) = (1..=all).filter_map(certainty).max()?;
     let ((cut, of), usual) = (count(canary, replies), count(stable, replies));
-    let is_clear = replies == all
-        && highest_plausible_share(usual.0, usual.1) < CUT_BY_CHANCE
-        && evidence(cut, of, 0.5) >= threshold(ROLLBACK_EVIDENCE, slices);
-    let when = match replies == all {
+    let when = match usual == count(stable, all) {
         true => String::new(),
         false => format!(" before reply {}", replies + 1),
     };
     let what = format!("were closed{when} with the caller's last message unanswered");
-    let text =
-        format!("{cut} of {of} connections {what}, and {}", describe_usual("on stable", usual));
-    Some((if is_clear { Certainty::Clear } else { Certainty::Probable }, text))
+    let past = describe_usual("on stable", usual);
+    Some((certainty, format!("{cut} of {of} connections {what}, and {past}")))
 }
 
 /// Describes how many of stable's calls were bad, `when` it had any.
 pub(super) fn describe_usual(when: &str, usual: (u64, u64)) -> String {
     match usual {
-        (_, 0) => "only a step below 100% would show whether that is usual on stable".to_owned(),
+        (_, 0) => {
+            "only traffic to both subsets would show whether that is usual on stable".to_owned()
+        }
         (bad, of) => format!("{when} {bad} of {of}"),
     }
 }

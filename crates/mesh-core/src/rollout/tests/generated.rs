@@ -321,27 +321,38 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
 #[test]
 fn tcp_canary_that_cuts_connections_short_more_often_or_sooner_is_stopped() {
     let traffic = Traffic { rate: 3, routes: 0, spread: 1.0 };
-    // The share and the replies on stable and on the canary, and when the canary begins to differ.
-    for (sides, from_ms, phase) in [
-        ([(0.0, 1), (0.9, 1)], 0, RolledBack),
-        ([(0.0, 1), (0.9, 30)], 130_000, RolledBack),
-        ([(0.0, 1), (0.4, 3)], 0, Progressing),
-        ([(0.0, 1), (0.4, 3)], 130_000, Progressing),
-        ([(0.9, 3), (0.9, 2)], 0, Progressing),
-        ([(0.0, 1), (0.05, 1)], 0, Promoted),
-        ([(0.5, 3), (0.6, 3)], 0, Promoted),
-        ([(0.9, 3), (0.9, 3)], 0, Promoted),
-        ([(0.9, 3), (0.9, 4)], 0, Promoted),
+    // The share and the replies on stable and on the canary, the first step at which they differ,
+    // and the phase and step in the end. A new leader likewise has no past at a single step.
+    for (steps, sides, from_step, expected) in [
+        ("50, 100", [(0.0, 1), (0.9, 1)], 1, (RolledBack, 1)),
+        ("50, 100", [(0.0, 1), (0.9, 30)], 2, (RolledBack, 2)),
+        ("50, 100", [(0.9, 3), (0.9, 2)], 1, (RolledBack, 1)),
+        ("50, 100", [(0.0, 1), (0.25, 3)], 1, (Progressing, 1)),
+        ("50, 100", [(0.0, 1), (0.25, 3)], 2, (Progressing, 2)),
+        ("100", [(0.0, 1), (0.25, 3)], 1, (Progressing, 1)),
+        ("100", [(0.0, 1), (0.03, 1)], 1, (Promoted, 1)),
+        ("50, 100", [(0.0, 1), (0.03, 1)], 1, (Promoted, 2)),
+        ("50, 100", [(0.5, 3), (0.6, 3)], 1, (Promoted, 2)),
+        ("50, 100", [(0.9, 3), (0.9, 3)], 1, (Promoted, 2)),
+        ("50, 100", [(0.9, 3), (0.9, 4)], 1, (Promoted, 2)),
     ] {
-        let keys = "steps = [50, 100]\nevery = '120s'\ngates = ['errors < 5%']\n";
-        let end = Simulation::new(&cluster(keys)).run(&mut TestRng(1), traffic, |request| {
-            let differs = request.is_canary && request.at_ms >= from_ms;
-            let (share, replies) = sides[usize::from(differs)];
-            let replies = if request.chance < share { replies } else { 0 };
-            ((request.chance < 0.9).then_some(AttemptOutcome::cut_short(replies)), 1.0)
-        });
-        assert_eq!(end.record.phase, phase, "{sides:?}: {}", end.message);
-        assert_eq!(end.message.contains("last message"), phase != Promoted, "{}", end.message);
+        let keys = format!("steps = [{steps}]\nevery = '60s'\ngates = ['errors < 5%']\n");
+        let state = cluster(&keys);
+        for seed in 1..=5 {
+            // Stable has had no request for a while once the canary has all traffic.
+            let mut since_stable = 0;
+            let end = Simulation::new(&state).run(&mut TestRng(seed), traffic, |request| {
+                since_stable = if request.is_canary { since_stable + 1 } else { 0 };
+                let differs = request.is_canary && (from_step == 1 || since_stable > 20);
+                let (share, replies) = sides[usize::from(differs)];
+                let replies = if request.chance < share { replies } else { 0 };
+                let is_short = request.chance < f64::max(sides[0].0, sides[1].0);
+                (is_short.then_some(AttemptOutcome::cut_short(replies)), 1.0)
+            });
+            let context = format!("{steps}, {sides:?}, seed {seed}: {}", end.message);
+            assert_eq!((end.record.phase, end.record.step), expected, "{context}");
+            assert_eq!(end.message.contains("last message"), expected.0 != Promoted, "{context}");
+        }
     }
 }
 
