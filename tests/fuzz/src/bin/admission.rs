@@ -65,10 +65,19 @@ fn assert_same_normalization(admitted: &Admitted, wanted: &second::Request) {
     };
     assert!(hosts.len() == 1 || (!wanted.one_one && hosts.is_empty() && authority.is_some()));
     let given = hosts.first().map(|host| std::str::from_utf8(host).expect("an ASCII host"));
-    let named = authority.or(given).expect("a host");
-    assert!(given.is_none_or(|given| given.eq_ignore_ascii_case(named)), "{wanted:?}");
-    let (name, port) = host::canonical(named.strip_suffix(':').unwrap_or(named))
-        .expect("the reference rejects this host");
+    let canonical = |text: &str| {
+        host::canonical(text.strip_suffix(':').unwrap_or(text))
+            .expect("the reference rejects this host")
+    };
+    // The target may spell the same origin in another way.
+    if let (Some(authority), Some(given)) = (authority, given) {
+        let is_http = wanted.target.to_ascii_lowercase().starts_with("http://");
+        let [one, other] = [authority, given]
+            .map(canonical)
+            .map(|(name, port)| (name, port.unwrap_or(if is_http { 80 } else { 443 })));
+        assert_eq!(one, other, "{wanted:?}");
+    }
+    let (name, port) = canonical(given.or(authority).expect("a host"));
     assert_eq!(admitted.host, name);
     let port = port.map_or(String::new(), |port| format!(":{port}"));
     assert_eq!(admitted.authority, format!("{name}{port}"));
