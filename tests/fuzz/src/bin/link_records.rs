@@ -96,6 +96,7 @@ impl Peer {
                 (self.key, self.sequence) = (self.key.wrapping_add(1), 0);
                 self.empty += 1;
             }
+            [messages @ .., 22] if are_tickets(messages) => self.empty += 1,
             _ => self.expect_end(false),
         }
         if self.empty > EMPTY_MAX {
@@ -106,6 +107,13 @@ impl Peer {
     fn expect_end(&mut self, well: bool) {
         self.end.get_or_insert(well);
     }
+}
+
+/// Returns whether `messages` are whole `NewSessionTicket` messages, which links ignore.
+fn are_tickets(messages: &[u8]) -> bool {
+    let Some((&[4, a, b, c], body)) = messages.split_first_chunk() else { return false };
+    let rest = body.get(u32::from_be_bytes([0, a, b, c]) as usize..);
+    rest.is_some_and(|rest| rest.is_empty() || are_tickets(rest))
 }
 
 fn header(len: usize) -> [u8; 5] {
