@@ -61,8 +61,8 @@ pub struct InitAnswer {
     pub ca_file: PathBuf,
 }
 
-/// The reason why `init` failed. Nothing that it wrote is usable, and the data directory must be
-/// emptied before another attempt.
+/// The reason why `init` failed. Nothing that it wrote is usable. If it wrote to the data
+/// directory, that must be emptied before another attempt.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitError {
@@ -76,6 +76,9 @@ pub enum InitError {
         .0.display()
     )]
     Exists(PathBuf),
+    /// The admin token could not be written. The data directory is still empty.
+    #[error("cannot write the admin token: create its directory, or name another with --token-out")]
+    TokenOut(#[source] FileError),
     /// The key-encryption key cannot be created or read.
     #[error("cannot make or read the key-encryption key")]
     Kek(#[from] Box<KekError>),
@@ -184,6 +187,9 @@ fn prepare_mesh(options: &InitOptions) -> Result<PreparedMesh, InitError> {
     }
     let data_dir = DataDir::new(&config.data_dir);
     data_dir.create()?;
+    // The usual mistakes leave the directory empty, so that the corrected command works.
+    drop(bind("raft", config.raft).map_err(Box::new)?);
+    check_writable(&options.token_out).map_err(InitError::TokenOut)?;
     let kek = make_kek(config).map_err(Box::new)?;
     let trust_domain = match &options.trust_domain {
         Some(given) => given.clone(),
@@ -203,6 +209,12 @@ fn prepare_mesh(options: &InitOptions) -> Result<PreparedMesh, InitError> {
     let roots = pem::certificates([&ca.root]);
     data_dir.write_identity(&key, &issuer.pem_with_root(&leaf), &roots)?;
     Ok(PreparedMesh { data_dir, identity, server_key: request.hash(), ca })
+}
+
+/// Creates and removes the file `path`, which does not exist.
+fn check_writable(path: &Path) -> Result<(), FileError> {
+    let made = std::fs::File::create_new(path).and_then(|_| std::fs::remove_file(path));
+    made.map_err(|source| FileError::Io { action: "create", path: path.to_owned(), source })
 }
 
 /// Loads the key-encryption key, or creates it if there is none.

@@ -97,6 +97,18 @@ async fn init_does_not_overwrite_existing_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_can_be_repeated_after_a_wrong_port_or_token_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut busy, mut nowhere) = (init_options(dir.path()), init_options(dir.path()));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    busy.config.raft = listener.local_addr().unwrap();
+    assert!(matches!(init(busy).await, Err(InitError::Listen(_))));
+    nowhere.token_out = dir.path().join("missing/token");
+    assert!(init(nowhere).await.unwrap_err().to_string().contains("--token-out"));
+    init(init_options(dir.path())).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_write_only_their_services() {
     let world = TestServer::new().await;
     let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
