@@ -5,6 +5,7 @@
 
 pub(crate) mod alone;
 mod bodies;
+mod connection_ends;
 mod counts;
 pub(crate) mod history;
 pub(crate) mod judge;
@@ -18,6 +19,7 @@ pub(crate) mod slices;
 mod start;
 
 pub use bodies::BodyCounts;
+pub use connection_ends::{ConnectionEnd, ConnectionEnds};
 pub use counts::{Breach, Comparison, Counts, GateReport, RolloutReport};
 pub use history::{Release, ReleaseHistory, ReleaseState};
 pub use judge::{BRAKE_EVIDENCE, GateVerdict, ROLLBACK_EVIDENCE, Tally};

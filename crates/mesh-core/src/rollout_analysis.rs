@@ -52,6 +52,10 @@ impl RolloutDecision {
         Self { action: None, message, needs_approval: false, is_held: false }
     }
 
+    fn hold(message: String) -> Self {
+        Self { is_held: true, ..Self::wait(message) }
+    }
+
     fn act(action: RolloutAction, message: String) -> Self {
         Self { action: Some(action), ..Self::wait(message) }
     }
@@ -160,9 +164,8 @@ impl CanaryAnalysis {
         self.open.insert(from.clone(), (now, [sums.stable.open, sums.canary.open]));
         let totals = report.rollouts.get(service).filter(|totals| totals.run == record.run);
         let RunOutcomes { stable, canary, .. } = totals.cloned().unwrap_or_default();
-        let [stable, canary] = [(sums.stable, stable), (sums.canary, canary)].map(|(own, side)| {
-            let (count, outcomes) = (side.attempts, side.outcomes);
-            Calls { exchanges: own, attempts: Sample { count, outcomes, ..Sample::default() } }
+        let [stable, canary] = [(false, stable), (true, canary)].map(|(is_canary, side)| {
+            Calls::new(rows.iter().copied().filter(|row| row.canary.is_some() == is_canary), side)
         });
         self.attempts.add(&canary.attempts);
         if self.has_stable && record.is_judged() && weight < WEIGHT_MAX {
@@ -170,6 +173,7 @@ impl CanaryAnalysis {
             totals.into_iter().for_each(|counts| self.outcomes.add(record, counts, now));
             self.alone.add_stable(&stable);
         } else if record.is_judged() {
+            self.alone.remember(from, &rows);
             self.alone.add_canary(&canary, now);
         }
     }
@@ -259,8 +263,7 @@ impl CanaryAnalysis {
         match crashes.or_else(|| self.signals.failing_calls()).or(shared) {
             Some(reason) if decision.action.is_some() || decision.needs_approval => {
                 let hint = override_hint(record);
-                let wait = RolloutDecision::wait(format!("holding, because {reason}; {hint}"));
-                return RolloutDecision { is_held: true, ..wait };
+                return RolloutDecision::hold(format!("holding, because {reason}; {hint}"));
             }
             // If only stable suffers, as from the canary's migration, going on ends the harm.
             reason => {
@@ -301,27 +304,25 @@ impl CanaryAnalysis {
             }
             (_, Some((Certainty::Clear, reason))) => return self.roll_back(reason.clone(), now),
             _ if let Some((_, text)) = alone => {
-                let (service, hint) = (&record.spec.service, override_hint(record));
-                let abort = format!("run `mesh rollout abort {service}`");
-                let message = format!("holding, because {text}; {abort}, or {hint}");
-                return RolloutDecision { is_held: true, ..RolloutDecision::wait(message) };
+                return RolloutDecision::hold(format!(
+                    "holding, because {text}; {}",
+                    choice(record)
+                ));
             }
             (NextMove::Wait(approval @ WaitReason::Approval(_)), _) => Some(approval),
             (
                 NextMove::Wait(WaitReason::Proof(..) | WaitReason::Requests(_)),
                 Some((Certainty::Probable, text)),
             ) if self.total.canary.count_where(is_backlogged) > 0 => {
-                return RolloutDecision::wait(doubt(record, text));
+                return RolloutDecision::hold(doubt(record, text));
             }
             (NextMove::Wait(wait), _) => {
                 return RolloutDecision::wait(self.explain(record, &wait, now));
             }
             (NextMove::Advance, _) => None,
         };
-        let is_held =
-            worst.as_ref().is_some_and(|(certainty, _)| *certainty >= Certainty::Probable);
         match (self.objection(record, worst, now), wait) {
-            (Some(objection), _) => RolloutDecision { is_held, ..RolloutDecision::wait(objection) },
+            (Some(objection), _) => objection,
             (None, Some(approval)) => RolloutDecision {
                 needs_approval: true,
                 ..RolloutDecision::wait(approval.to_string())
@@ -349,12 +350,13 @@ impl CanaryAnalysis {
     /// Returns why a step that the gates allow must wait.
     fn objection(
         &mut self, record: &RolloutRecord, worst: Option<(Certainty, String)>, now: u64,
-    ) -> Option<String> {
+    ) -> Option<RolloutDecision> {
         let is_last = record.next_share() == Some(Percent::ALL);
         let [stable, canary] =
             [&self.total.stable, &self.total.canary].map(|side| side.time.calls());
         if canary < TIMED_MIN && (self.is_warming_up || is_last && stable >= TIMED_MIN) {
-            return Some(self.explain(record, &WaitReason::Requests(TIMED_MIN - canary), now));
+            let lacking = WaitReason::Requests(TIMED_MIN - canary);
+            return Some(RolloutDecision::wait(self.explain(record, &lacking, now)));
         }
         // Without traffic to stable, nothing would settle a doubt.
         if record.share() == Percent::ALL {
@@ -363,7 +365,8 @@ impl CanaryAnalysis {
         // A hold outlasts stable, but nothing less is worth waiting for then.
         if !self.has_stable {
             let (_, text) = worst.filter(|(certainty, _)| *certainty >= Certainty::Probable)?;
-            return Some(format!("holding, because {text}; {}", override_hint(record)));
+            let hint = override_hint(record);
+            return Some(RolloutDecision::hold(format!("holding, because {text}; {hint}")));
         }
         let patience_ms = record.spec.every_ms.saturating_mul(2).min(10 * WINDOW_MS);
         let (left_ms, least) = match is_last {
@@ -375,7 +378,12 @@ impl CanaryAnalysis {
         };
         let is_patient = left_ms > 0;
         let hint = match worst {
-            Some((certainty, text)) if certainty >= least => return Some(doubt(record, &text)),
+            Some((certainty, text)) if certainty >= least => {
+                // Further traffic often clears what is only apparent.
+                let is_held = certainty >= Certainty::Probable || !is_patient;
+                let wait = RolloutDecision::wait(doubt(record, &text));
+                return Some(RolloutDecision { is_held, ..wait });
+            }
             _ if !is_patient => return None,
             worst => worst.map(|(_, text)| text),
         };
@@ -385,7 +393,7 @@ impl CanaryAnalysis {
             None => ("traffic to the canary", self.slices.awaited(now)?),
         };
         let left = format_duration(left_ms.div_ceil(1000) * 1000);
-        Some(format!("waiting up to {left} for more {lacking}: {detail}"))
+        Some(RolloutDecision::wait(format!("waiting up to {left} for more {lacking}: {detail}")))
     }
 
     /// Says what the rollout waits for, and what will help if waiting does not.
@@ -515,7 +523,11 @@ fn is_backlogged(outcome: AttemptOutcome, _code: u8) -> bool {
 }
 
 fn doubt(record: &RolloutRecord, difference: &str) -> String {
-    format!("waiting for more evidence: {difference}; {}", override_hint(record))
+    format!("waiting for more evidence: {difference}; {}", choice(record))
+}
+
+fn choice(record: &RolloutRecord) -> String {
+    format!("run `mesh rollout abort {}`, or {}", record.spec.service, override_hint(record))
 }
 
 fn connections(count: u64) -> String {

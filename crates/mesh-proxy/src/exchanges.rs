@@ -20,6 +20,7 @@ use mesh_core::evidence::{AttemptOutcome, Sample};
 use mesh_core::flow::{Latency, OTHER, template};
 use mesh_core::limits::FLOW_PATH_BYTES_MAX;
 use mesh_core::resource::{Endpoint, ServiceRoutes};
+use mesh_core::rollout::ConnectionEnds;
 use mesh_sys::sync::Unpoisoned;
 pub(crate) use metrics::ExchangeMetrics;
 pub(crate) use report::report;
@@ -30,6 +31,9 @@ use crate::error::RequestError;
 
 /// The most series of a worker. Beyond it, new routes are counted together.
 const SERIES_MAX: usize = 4_096;
+/// The most unused series that are kept for their past, and for how many periods: an hour.
+const PASTS_MAX: usize = 1_024;
+const PAST_PERIODS_MAX: u32 = 720;
 const METHOD_BYTES_MAX: usize = 32;
 /// The key's field separator, which no field contains.
 const SEPARATOR: char = '\n';
@@ -84,6 +88,9 @@ struct Counts {
     new_waits: u64,
     /// The exchanges that a rollout compares, while there is one.
     judged: Option<Box<JudgedCounts>>,
+    /// How the TCP connections have ended, for a later canary that has all traffic.
+    past: Option<Box<ConnectionEnds>>,
+    idle_periods: u32,
 }
 
 /// The number of times that the counts have been taken.
@@ -121,8 +128,10 @@ impl ExchangeTable {
         }
         find(key).unwrap_or_else(|| {
             let (sample, times) = (Sample::default(), [0; Latency::BUCKETS]);
+            let (period, judged, past) = (Period(0), None, None);
             let counts =
-                Mutex::new(Counts { sample, times, period: Period(0), new_waits: 0, judged: None });
+                Counts { sample, times, period, new_waits: 0, judged, past, idle_periods: 0 };
+            let counts = Mutex::new(counts);
             let series = Arc::new(Series { key: key.as_str().into(), counts });
             let hash = |series: &Arc<Series>| self.hasher.hash_one(&*series.key);
             all.insert_unique(hash(&series), Arc::clone(&series), hash);
@@ -146,13 +155,22 @@ impl ExchangeTable {
 
     /// Returns each key with its counts since the previous call, and forgets the unused series.
     pub(crate) fn take(&self) -> Vec<(Box<str>, Sample)> {
-        let mut taken = Vec::new();
+        let (mut taken, mut pasts) = (Vec::new(), 0);
         self.index.lock().unpoisoned().all.retain(|series| {
             let is_in_use = Arc::strong_count(series) > 1;
-            let sample = series.counts().take();
+            let mut counts = series.counts();
+            let sample = counts.take();
             let has_counts = sample != Sample::default();
             taken.extend(has_counts.then(|| (series.key.clone(), sample)));
-            has_counts || is_in_use
+            counts.idle_periods =
+                if has_counts { 0 } else { counts.idle_periods.saturating_add(1) };
+            if has_counts || is_in_use {
+                return true;
+            }
+            let is_recent = counts.judged.is_some() || counts.idle_periods < PAST_PERIODS_MAX;
+            let has_past = counts.past.is_some() && is_recent;
+            pasts += usize::from(has_past);
+            has_past && pasts <= PASTS_MAX
         });
         taken
     }
@@ -204,6 +222,7 @@ impl Counts {
         sample.time = Latency::of(&std::mem::replace(&mut self.times, [0; Latency::BUCKETS]));
         self.sample.open = sample.open;
         self.sample.waiting = sample.waiting + std::mem::take(&mut self.new_waits);
+        self.past.iter_mut().for_each(|past| past.age());
         self.period = Period(self.period.0.wrapping_add(1));
         sample
     }

@@ -1,5 +1,6 @@
 """Responds with its port. `PUT /MODE` sets how it misbehaves: good, flaky, slow, truncated,
-missing, hanging, reset, closed or once.
+missing, hanging, reset, closed, once or fatal. The last exits on `/fatal`.
+`QUIT` gets no response.
 """
 
 import socket
@@ -22,6 +23,9 @@ class Handler(BaseHTTPRequestHandler):
         Handler.mode = self.path[1:]
         self.respond(200)
 
+    def do_QUIT(self) -> None:
+        self.close_connection = True
+
     def do_GET(self) -> None:
         if self.mode == "slow":
             time.sleep(1.1)
@@ -32,7 +36,8 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             socket.socket(fileno=self.connection.detach()).close()
             return
-        if self.mode == "closed" or (self.mode == "once" and self.has_responded):
+        is_fatal = (self.mode, self.path) == ("fatal", "/fatal")
+        if self.mode == "closed" or is_fatal or (self.mode == "once" and self.has_responded):
             self.close_connection = True
             return
         if self.mode == "missing" or self.path == "/missing":

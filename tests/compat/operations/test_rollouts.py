@@ -197,6 +197,45 @@ def test_tcp_canary_that_closes_after_its_first_reply_is_rolled_back(release):
     assert "last message unanswered, and on stable 0 of" in end["message"]
 
 
+@pytest.mark.parametrize(
+    ("mode", "phase"),
+    [("fatal", "rolled_back"), pytest.param("good", "promoted", marks=pytest.mark.slow)],
+)
+def test_tcp_canary_with_a_single_step_is_compared_with_the_past_by_a_new_leader(
+    deployed, mode, phase
+):
+    cluster, service = deployed.cluster, f"single-{mode}"
+    keys = 'steps = ["100%"]\napprove = ["100%"]\ngates = ["errors < 10%"]\n'
+    keys += 'every = "5s"\n' if mode == "good" else ""
+    caller, status = release_other(deployed, service, "tcp", "canary", "canary", keys, step=0)
+
+    def talk():
+        for number in range(40):
+            with closing(caller.connect(service)) as connection, suppress(OSError, HTTPException):
+                for path in ["/"] * (number % 5) + ["/fatal"]:
+                    connection.request("GET", path)
+                    connection.getresponse().read()
+                connection.request("QUIT", "/")
+                connection.getresponse()
+        return status()["phase"] != "progressing"
+
+    caller.wait_for(deployed.processes, 200, service)
+    assert not talk()
+    cluster.mesh("rollout", "promote", service)
+    cluster.mesh("wait")
+    leader = cluster.leader()
+    deployed.processes.kill(leader)
+    cluster.leader()
+    cluster.start_server(leader)
+    with closing(caller.connect(service)) as connection:
+        connection.request("PUT", f"/{mode}")
+        connection.getresponse().read()
+    deployed.processes.wait_until("it ends", talk)
+    end = status()
+    assert end["phase"] == phase, end["message"]
+    assert ("earlier on stable" in end["message"]) == (mode == "fatal")
+
+
 @pytest.mark.parametrize("mode", ["closed", pytest.param("once", marks=pytest.mark.slow)])
 def test_tcp_canary_with_all_traffic_is_held_if_stable_has_no_past(deployed, mode):
     service = f"new-{mode}"
@@ -479,7 +518,7 @@ def test_only_server_errors_in_grpc_trailers_fail_a_gate(deployed):
     processes.wait_until("it is rolled back", lambda: status()["phase"] == "rolled_back")
 
 
-def release_other(deployed, service, protocol, stable, canary):
+def release_other(deployed, service, protocol, stable, canary, keys=HALF, step=1):
     """Rolls out the application `canary` after `stable`. Returns a caller's port and the status."""
     cluster, caller = deployed.cluster, Caller("web", service)
     instances = (
@@ -488,13 +527,13 @@ def release_other(deployed, service, protocol, stable, canary):
         for version, module in (("1", stable), ("2", canary))
     )
     cluster.add_host(service, caller.instance + "".join(instances))
-    table = f'protocol = "{protocol}"\n[rollout.{service}]\nfrom = "v1"\nto = "v2"\n{HALF}'
+    table = f'protocol = "{protocol}"\n[rollout.{service}]\nfrom = "v1"\nto = "v2"\n{keys}'
     cluster.apply(service, SERVICE.replace("orders", service) + table)
 
     def status():
         return cluster.query("rollout", "status", service)
 
-    deployed.processes.wait_until("the first step starts", lambda: status()["step"] == 1)
+    deployed.processes.wait_until("the first step starts", lambda: status()["step"] == step)
     cluster.mesh("wait")
     return caller, status
 

@@ -3621,6 +3621,42 @@ export interface components {
              */
             version?: number | null;
         };
+        /** @description The ends of the TCP connections to one side of a rollout. */
+        ConnectionEnds: {
+            /**
+             * @description Those that either side has ended.
+             * @default {
+             *       "messages": [],
+             *       "received": [],
+             *       "writes": []
+             *     }
+             */
+            all?: components["schemas"]["EndClasses"];
+            /**
+             * @description Those that the instance has ended.
+             * @default {
+             *       "messages": [],
+             *       "received": [],
+             *       "writes": []
+             *     }
+             */
+            by_instance?: components["schemas"]["EndClasses"];
+            /**
+             * Format: uint64
+             * @default 0
+             */
+            ended?: number;
+            /**
+             * Format: uint64
+             * @default 0
+             */
+            opened?: number;
+            /**
+             * Format: uint64
+             * @default 0
+             */
+            resets?: number;
+        };
         /** @description The `consul` table of an instance that was imported from Consul or registered through its API. */
         ConsulService: {
             /** @description The address as it was registered. */
@@ -3940,6 +3976,24 @@ export interface components {
             step_ms: number;
             /** @description The time range covered. */
             window: components["schemas"]["Window"];
+        };
+        /** @description Counts of TCP connections by what had been sent when they ended. */
+        EndClasses: {
+            /**
+             * @description By the number of the unanswered message.
+             * @default []
+             */
+            messages?: number[];
+            /**
+             * @description By the bytes received, with two classes for each binary digit.
+             * @default []
+             */
+            received?: number[];
+            /**
+             * @description By the size of the unanswered write, unless it is of the first message.
+             * @default []
+             */
+            writes?: number[];
         };
         /** @description An instance as other agents reach it, through the agent on its node. */
         Endpoint: {
@@ -7777,8 +7831,12 @@ export interface components {
             caller: string;
             /** @description The canary's instance as `NODE/INSTANCE`. Absent for the stable subset. */
             canary: string | null;
+            /** @description How the TCP connections have ended. Agents before 0.1.4 report none. */
+            ends?: components["schemas"]["ConnectionEnds"];
             /** @description Whether some were not timed, because the instance was warming up. */
             is_warming_up: boolean;
+            /** @description The same for stable's past, while the canary has all traffic. Each report repeats it. */
+            past_ends?: components["schemas"]["ConnectionEnds"];
             /** @description A method and a path template, `other` for rare ones, or empty for TCP. */
             route: string;
             /**

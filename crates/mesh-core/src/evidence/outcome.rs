@@ -64,14 +64,6 @@ impl AttemptOutcome {
     pub const TOO_MANY_REQUESTS: (Self, u8) = (Self::ClientError, 30);
     /// A reset within a second, but after a reply. Only rollouts tell this from other early closes.
     pub const RESET_AFTER_REPLY: (Self, u8) = (Self::ClosedEarly, 1);
-    /// Connections that were [cut short](Self::cut_short) after more replies count as one kind.
-    pub(crate) const CUT_REPLIES_MAX: u8 = 16;
-
-    /// Returns a short TCP connection that the instance closed after `replies`, without a reply to
-    /// the caller's last message. Only rollouts tell this from other short connections.
-    pub fn cut_short(replies: u8) -> (Self, u8) {
-        (Self::ShortLived, replies)
-    }
 
     /// Returns a redirect whose code tells most targets apart. A query, a port, an IP address and
     /// the IDs in a path do not count, because they differ between requests and instances.
@@ -213,7 +205,6 @@ impl OutcomeCount {
             AttemptOutcome::GrpcStatus => code.min(GRPC_CODE_MAX + 1),
             AttemptOutcome::ClientError if code <= AttemptOutcome::TOO_MANY_REQUESTS.1 => code,
             AttemptOutcome::Redirect if u64::from(code) <= REDIRECT_CODES => code,
-            AttemptOutcome::ShortLived => code.min(AttemptOutcome::CUT_REPLIES_MAX),
             _ if (outcome, code) == AttemptOutcome::RESET_AFTER_REPLY => code,
             _ => 0,
         };

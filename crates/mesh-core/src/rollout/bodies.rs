@@ -47,10 +47,8 @@ impl BodyCounts {
     }
 
     pub(super) fn add(&mut self, other: &Self) {
-        for (sums, more) in [(&mut self.sizes, &other.sizes), (&mut self.types, &other.types)] {
-            let more = more.iter().take(CLASS_MAX + 1).enumerate();
-            more.for_each(|(at, count)| add_at(sums, at, *count));
-        }
+        add_all(&mut self.sizes, &other.sizes, CLASS_MAX + 1);
+        add_all(&mut self.types, &other.types, TYPES.len() + 1);
         self.encoded = self.encoded.saturating_add(other.encoded);
     }
 
@@ -102,12 +100,17 @@ impl BodyCounts {
     }
 }
 
-fn add_at(counts: &mut Vec<u64>, at: usize, count: u64) {
+/// Adds the first `classes` of `more`, which is untrusted.
+pub(super) fn add_all(sums: &mut Vec<u64>, more: &[u64], classes: usize) {
+    more.iter().take(classes).enumerate().for_each(|(at, count)| add_at(sums, at, *count));
+}
+
+pub(super) fn add_at(counts: &mut Vec<u64>, at: usize, count: u64) {
     counts.resize(counts.len().max(at + 1), 0);
     counts[at] = counts[at].saturating_add(count);
 }
 
-fn sum(counts: &[u64]) -> u64 {
+pub(super) fn sum(counts: &[u64]) -> u64 {
     counts.iter().copied().fold(0, u64::saturating_add)
 }
 

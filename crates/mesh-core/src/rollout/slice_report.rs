@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::BodyCounts;
+use super::{BodyCounts, ConnectionEnds};
 use crate::evidence::{ExchangeReport, Sample};
 use crate::flow::OTHER;
 
@@ -33,6 +33,12 @@ pub struct SliceRow {
     /// The bodies of the successful responses. Agents before 0.1.4 report none.
     #[serde(default)]
     pub bodies: BodyCounts,
+    /// How the TCP connections have ended. Agents before 0.1.4 report none.
+    #[serde(default, skip_serializing_if = "ConnectionEnds::is_empty")]
+    pub ends: ConnectionEnds,
+    /// The same for stable's past, while the canary has all traffic. Each report repeats it.
+    #[serde(default, skip_serializing_if = "ConnectionEnds::is_empty")]
+    pub past_ends: ConnectionEnds,
 }
 
 impl SliceRow {
@@ -53,6 +59,8 @@ impl SliceRow {
                 sum.sample.add(&row.sample);
                 sum.stream_ends.add(&row.stream_ends);
                 sum.bodies.add(&row.bodies);
+                sum.ends.add(&row.ends);
+                sum.past_ends.add(&row.past_ends);
                 sum.is_warming_up |= row.is_warming_up;
             };
             sums.entry((labels, row.canary.clone())).and_modify(add).or_insert(row);

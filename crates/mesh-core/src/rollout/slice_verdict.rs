@@ -1,13 +1,11 @@
 //! Applies the comparison of `evidence` to one slice of a rollout's traffic.
 
-use std::cmp::Reverse;
-
-use super::ROLLBACK_EVIDENCE;
 use super::bodies::BodyCounts;
 use super::judge::{BAD_MIN, STEP_EVIDENCE};
+use super::{ConnectionEnds, ROLLBACK_EVIDENCE};
 use crate::evidence::{
     AttemptOutcome, Bound, Measure, OutcomeCount, Sample, Tolerance, bounds, evidence,
-    excess_evidence, format_time, highest_plausible_share, threshold,
+    excess_evidence, format_time, threshold,
 };
 
 /// Times are counted in buckets, which raise the slowdown by up to half. A tripled time is beyond that.
@@ -28,8 +26,6 @@ const SLOW_MIN: u64 = 12;
 pub(super) const TELLING_COUNT: u64 = 15;
 /// If stable takes this many microseconds, connections may be shorter because the canary is faster.
 const SLOW_TURN_US: u64 = 100_000;
-/// The share of connections in which a close may overtake the caller's on one side only.
-const CUT_BY_CHANCE: f64 = 0.1;
 
 /// The exchanges of both subsets in the same period.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +34,8 @@ pub(crate) struct Sides {
     pub(crate) canary: Sample,
     /// The response bodies of stable and of the canary.
     pub(super) bodies: [BodyCounts; 2],
+    /// The ends of their TCP connections.
+    pub(super) ends: [ConnectionEnds; 2],
 }
 
 /// How many slices are compared. Each is another chance of a false alarm.
@@ -90,8 +88,8 @@ impl Sides {
         opened.stable = take_short_connections(&mut turns.stable);
         opened.canary = take_short_connections(&mut turns.canary);
         let mut found = turns.compare(slices, "TCP exchanges");
-        let cut = cut_short(&self.canary, &self.stable, slices.all);
-        let cut = cut.filter(|_| self.stable.connections > 0);
+        let [stable, canary] = &self.ends;
+        let cut = canary.cut_short(stable, "on stable", slices.all).filter(|_| !stable.is_empty());
         found.extend(cut.map(|(certainty, text)| Difference { certainty, evidence: 0.0, text }));
         if self.stable.time.percentile(90) < Some(SLOW_TURN_US) {
             found.extend(opened.compare(slices, "connections"));
@@ -224,45 +222,6 @@ pub(super) fn is_worse(outcome: AttemptOutcome, code: u8, measure: Measure) -> b
         }
         Measure::Outcome(..) | Measure::Failures | Measure::Closes => false,
     }
-}
-
-/// Finds a canary that closes connections after a reply although their callers have more to say,
-/// more often than stable or after fewer replies. A last word such as `QUIT` can look the same.
-pub(super) fn cut_short(
-    canary: &Sample, stable: &Sample, slices: usize,
-) -> Option<(Certainty, String)> {
-    let count = |side: &Sample, replies: u8| {
-        let is_cut =
-            |outcome, code| outcome == AttemptOutcome::ShortLived && (1..=replies).contains(&code);
-        let cut = side.count_where(is_cut);
-        (cut, side.connections.max(cut))
-    };
-    let certainty = |replies: u8| {
-        let ((cut, of), (usual, usual_of)) = (count(canary, replies), count(stable, replies));
-        let share = if usual_of == 0 { 0.0 } else { highest_plausible_share(usual, usual_of) };
-        let bound = (2.0 * share).min(share.midpoint(1.0)).max(CUT_BY_CHANCE);
-        let against = (bound < 1.0).then(|| evidence(cut, of, bound)).filter(|it| *it > 0.0)?;
-        let [step, rollback] = [STEP_EVIDENCE, ROLLBACK_EVIDENCE].map(|it| threshold(it, slices));
-        let differs = usual_of == 0 || excess_evidence((cut, of), (usual, usual_of)) >= step;
-        let is_rare = usual_of > 0 && share < CUT_BY_CHANCE;
-        let certainty = match cut >= BAD_MIN {
-            true if is_rare && evidence(cut, of, 0.5) >= rollback => Certainty::Clear,
-            true if against >= step => Certainty::Probable,
-            true if differs => Certainty::Apparent,
-            _ => Certainty::Hint,
-        };
-        Some((certainty, cut, Reverse(replies)))
-    };
-    let all = AttemptOutcome::CUT_REPLIES_MAX;
-    let (certainty, _, Reverse(replies)) = (1..=all).filter_map(certainty).max()?;
-    let ((cut, of), usual) = (count(canary, replies), count(stable, replies));
-    let when = match usual == count(stable, all) {
-        true => String::new(),
-        false => format!(" before reply {}", replies + 1),
-    };
-    let what = format!("were closed{when} with the caller's last message unanswered");
-    let past = describe_usual("on stable", usual);
-    Some((certainty, format!("{cut} of {of} connections {what}, and {past}")))
 }
 
 /// Describes how many of stable's calls were bad, `when` it had any.

@@ -10,7 +10,7 @@ use std::fmt;
 use super::bodies::BodyCounts;
 use super::judge::WINDOW_MS;
 use super::slice_verdict::{Certainty, Sides, SliceCount, TELLING_COUNT};
-use super::{SliceRow, WEIGHT_MAX};
+use super::{ConnectionEnds, SliceRow, WEIGHT_MAX};
 use crate::evidence::{AttemptOutcome, Sample};
 use crate::flow::OTHER;
 
@@ -75,18 +75,22 @@ impl SliceTally {
             self.start_window(weight, now);
         }
         let (mut stable, mut bodies) = (Sample::default(), BodyCounts::default());
+        let mut ends = ConnectionEnds::default();
         for row in rows {
             self.is_tcp = row.route.is_empty();
             if row.canary.is_none() {
                 stable.add(&row.sample);
                 bodies.add(&row.bodies);
+                ends.add(&row.ends);
             }
             slices_of(row).for_each(|slice| self.add_to(slice, row, now));
         }
         for (_, counts) in self.slices.range_mut(Slice::Instance(String::new())..) {
             if now.saturating_sub(counts.active_at) <= INSTANCE_MS {
-                counts.run.stable.add(&stable);
-                counts.recent.stable.add(&stable);
+                for sides in [&mut counts.run, &mut counts.recent] {
+                    sides.stable.add(&stable);
+                    sides.ends[0].add(&ends);
+                }
                 counts.run.bodies[0].add(&bodies);
             }
         }
@@ -171,6 +175,7 @@ impl SliceTally {
         }
         for sides in [&mut counts.run, &mut counts.recent] {
             if row.canary.is_some() { &mut sides.canary } else { &mut sides.stable }.add(sample);
+            sides.ends[usize::from(row.canary.is_some())].add(&row.ends);
         }
     }
 
@@ -183,6 +188,7 @@ impl SliceTally {
         self.slices.retain(|_, counts| {
             counts.recent = Sides::default();
             counts.run.stable.scale(factor);
+            counts.run.ends[0].scale(factor);
             !is_full || counts.served.max(counts.run.canary.count) > 2
         });
         (self.weight, self.recent_since) = (weight, now);

@@ -1,6 +1,7 @@
 //! Tests of gates and records, and seeded simulations of whole rollouts.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod connections;
 mod generated;
 mod history;
 mod measure;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::evidence::{AttemptOutcome, Sample};
 use mesh_core::name::ServiceName;
-use mesh_core::rollout::{BodyCounts, CanarySplit, SliceRow};
+use mesh_core::rollout::{BodyCounts, CanarySplit, ConnectionEnds, Percent, SliceRow};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_sys::sync::Unpoisoned;
 
@@ -23,6 +23,7 @@ pub(super) struct JudgedCounts {
     pub(super) sample: Sample,
     stream_ends: Sample,
     pub(super) bodies: BodyCounts,
+    pub(super) ends: ConnectionEnds,
     is_warming_up: bool,
     /// The number of waits by their start.
     waits: BTreeMap<Instant, u64>,
@@ -92,6 +93,7 @@ impl JudgedCounts {
         row.sample = std::mem::take(&mut self.sample);
         row.stream_ends = std::mem::take(&mut self.stream_ends);
         row.bodies = std::mem::take(&mut self.bodies);
+        row.ends = std::mem::take(&mut self.ends);
         row.is_warming_up = std::mem::take(&mut self.is_warming_up);
         row
     }
@@ -114,6 +116,9 @@ impl ExchangeTable {
             };
             let mut row = counts.judged.get_or_insert_default().take();
             row.sample.open = counts.sample.open;
+            if let Some(past) = counts.past.as_deref().filter(|_| split.share == Percent::ALL) {
+                row.past_ends.clone_from(past);
+            }
             drop(counts);
             let mut endpoints = snapshot
                 .endpoints
@@ -125,6 +130,9 @@ impl ExchangeTable {
                 .find(|to| (to.node.as_str(), to.instance.as_str()) == (node, instance))?
                 .subsets;
             row.canary = subsets.contains(&split.canary).then(|| format!("{node}/{instance}"));
+            if row.canary.is_some() {
+                row.past_ends = ConnectionEnds::default();
+            }
             [row.service, row.caller, row.route] = [dst, src, route].map(str::to_owned);
             row.run = split.gates.as_ref()?.id;
             (row.canary.is_some() || subsets.contains(&split.stable)).then_some(row)

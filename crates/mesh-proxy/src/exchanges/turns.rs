@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::evidence::AttemptOutcome;
+use mesh_core::rollout::ConnectionEnd;
 
 use super::backlog::Backlog;
 use super::judged::HANGING;
@@ -132,14 +133,15 @@ struct AllTurns {
     sent_at: Instant,
     /// When bytes last moved in either direction.
     active_at: Instant,
-    replies: u8,
+    /// The end, if it came now.
+    end: ConnectionEnd,
     /// The caller's writes since the last reply, and the most that came before any reply.
     unanswered: u64,
     unanswered_max: u64,
     backlog: Option<Box<Backlog>>,
     is_closing: bool,
-    /// The callee has replied and closed early. Only the end shows whether the caller had finished.
-    is_short: bool,
+    /// The caller has closed first with a reply due, which may be a half-close.
+    awaits_reply: bool,
     gate: Option<Arc<GateAttempt>>,
 }
 
@@ -148,8 +150,11 @@ impl AllTurns {
         let mut counts = series.counts();
         counts.sample.connections += 1;
         counts.sample.open += 1;
+        counts.past.get_or_insert_default().open();
         if gate.is_some() || counts.judged.is_some() {
-            counts.judged.get_or_insert_default().sample.connections += 1;
+            let judged = counts.judged.get_or_insert_default();
+            judged.sample.connections += 1;
+            judged.ends.open();
         }
         let began = counts.begin_wait();
         drop(counts);
@@ -163,12 +168,12 @@ impl AllTurns {
             asked_at: opened_at,
             sent_at: opened_at,
             active_at: opened_at,
-            replies: 0,
+            end: ConnectionEnd::default(),
             unanswered: 0,
             unanswered_max: 0,
             backlog: None,
             is_closing: false,
-            is_short: false,
+            awaits_reply: false,
             gate,
         }
     }
@@ -180,10 +185,12 @@ impl AllTurns {
         counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
         self.sent_at = now;
         self.unanswered += 1;
+        self.end.messages = self.end.messages.saturating_add(u8::from(self.unanswered == 1));
+        self.end.unanswered_bytes = bytes as u64;
         if self.unanswered == 1 || bytes > PIPELINED_BYTES_MAX {
             self.asked_at = now;
         }
-        if self.wait.is_some() && self.replies >= REPLIES_MIN && bytes <= PIPELINED_BYTES_MAX {
+        if self.wait.is_some() && self.end.replies >= REPLIES_MIN && bytes <= PIPELINED_BYTES_MAX {
             counts.sample.pipelined += 1;
             if let Some(judged) = counts.judged.as_mut().filter(|_| self.has_stopped_replying()) {
                 judged.end(Some((AttemptOutcome::Backlogged, 0)), None, self.gate.as_deref());
@@ -211,12 +218,14 @@ impl AllTurns {
         counts.sample.received += bytes as u64;
         let now = Instant::now();
         counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
+        self.end.unanswered_bytes = 0;
+        self.end.received_bytes += bytes as u64;
         let requests = std::mem::take(&mut self.unanswered);
         let is_late = (requests > 1 || self.backlog.is_some())
             && Backlog::is_late(&mut self.backlog, self.asked_at.elapsed(), requests, bytes as u64);
         if self.wait.is_some() {
             self.unanswered_max = self.unanswered_max.max(requests);
-            self.replies = self.replies.saturating_add(1);
+            self.end.replies = self.end.replies.saturating_add(1);
             end_wait(&mut counts, self.wait.take());
             let waited = now - self.sent_at;
             let outcome = is_late.then_some((AttemptOutcome::Backlogged, 0));
@@ -231,13 +240,16 @@ impl AllTurns {
         if std::mem::replace(&mut self.is_closing, true) {
             return;
         }
+        self.end.is_by_instance = closer != Closer::Caller;
+        self.end.is_reset = closer == Closer::CalleeReset;
+        self.awaits_reply = closer == Closer::Caller && self.unanswered > 0;
         let is_early = self.opened_at.elapsed() < EARLY;
         let waited = self.wait.map(|_| self.sent_at.elapsed());
         let (outcome, time) = match (closer, waited) {
             (Closer::Caller, Some(waited)) if waited >= GAVE_UP_AFTER => {
                 (AttemptOutcome::Abandoned, Some(waited))
             }
-            (Closer::Caller, None) if is_early && self.replies > 0 => {
+            (Closer::Caller, None) if is_early && self.end.replies > 0 => {
                 (AttemptOutcome::ShortLived, None)
             }
             (Closer::Callee | Closer::CalleeReset, _) if is_early => {
@@ -250,10 +262,12 @@ impl AllTurns {
         end_wait(&mut counts, self.wait.take());
         counts.end(Some((outcome, 0)), time);
         // After a reply, chance decides which side closes first.
-        let by_callee = is_early && self.replies > 0 && closer != Closer::Caller;
-        self.is_short = by_callee && closer == Closer::Callee;
-        if let Some(judged) = counts.judged.as_mut().filter(|_| !self.is_short) {
-            let outcome = if by_callee { AttemptOutcome::RESET_AFTER_REPLY } else { (outcome, 0) };
+        let outcome = match (closer, is_early && self.end.replies > 0) {
+            (Closer::Callee, true) => (AttemptOutcome::ShortLived, 0),
+            (Closer::CalleeReset, true) => AttemptOutcome::RESET_AFTER_REPLY,
+            _ => (outcome, 0),
+        };
+        if let Some(judged) = &mut counts.judged {
             judged.end(Some(outcome), time, self.gate.as_deref());
         }
     }
@@ -264,12 +278,16 @@ impl Drop for AllTurns {
         let mut counts = self.series.counts();
         end_wait(&mut counts, self.wait);
         counts.sample.open -= 1;
-        if let Some(judged) = counts.judged.as_mut().filter(|_| self.is_short) {
-            let outcome = match self.unanswered {
-                0 => (AttemptOutcome::ShortLived, 0),
-                _ => AttemptOutcome::cut_short(self.replies),
-            };
-            judged.end(Some(outcome), None, self.gate.as_deref());
+        let mut end = self.end;
+        // A caller that half-closes after its only message leaves the end to the callee.
+        end.is_by_instance |= self.awaits_reply && end.messages == 1 && end.replies > 0;
+        counts.past.iter_mut().for_each(|past| past.record(end));
+        // No exchange of a TCP connection has this outcome, so the sessions' ends are counted apart.
+        let admits = |gate: &GateAttempt| gate.admits(Some(AttemptOutcome::Unknown), None);
+        if let Some(judged) = &mut counts.judged
+            && (!end.is_by_instance || self.gate.as_deref().is_none_or(admits))
+        {
+            judged.ends.record(end);
         }
     }
 }
@@ -283,8 +301,10 @@ fn end_wait(counts: &mut Counts, wait: Option<(Period, Instant)>) {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::rollout::ConnectionEnds;
+
     use super::*;
-    use crate::exchanges::{ExchangeLabels, ExchangeTable};
+    use crate::exchanges::{ExchangeLabels, ExchangeTable, PAST_PERIODS_MAX};
 
     #[test]
     fn callee_has_stopped_replying_only_if_it_used_to_keep_up() {
@@ -309,34 +329,55 @@ mod tests {
     }
 
     #[test]
-    fn early_close_is_judged_by_the_replies_and_by_what_the_caller_still_sends() {
-        let (short, cut) = ((AttemptOutcome::ShortLived, 0), AttemptOutcome::cut_short);
-        // The caller writes (>), and the callee writes (<), closes (x) or resets (r).
-        for (events, expected) in [
-            ("<>x", cut(1)),
-            ("<x>", cut(1)),
-            ("<><>x", cut(2)),
-            ("<x", short),
-            ("><x", short),
-            (">x", (AttemptOutcome::ClosedEarly, 0)),
-            (">r", (AttemptOutcome::ClosedEarly, 0)),
-            ("><r", AttemptOutcome::RESET_AFTER_REPLY),
+    fn end_is_judged_by_the_messages_and_outlasts_idle_periods() {
+        use AttemptOutcome::{ClosedEarly, ShortLived};
+        let (short, early) = (Some((ShortLived, 0)), Some((ClosedEarly, 0)));
+        // The caller writes (>) or closes (c), and the callee writes (<), closes (x) or resets (r).
+        // Then the outcome, the messages, the replies, the unanswered bytes and who has ended it.
+        for (events, outcome, messages, replies, unanswered, is_by_instance) in [
+            ("<>x", short, 1, 1, 5, true),
+            ("<x>", short, 1, 1, 5, true),
+            ("<><>x", short, 2, 2, 5, true),
+            ("><<>>x", short, 2, 1, 5, true),
+            ("><>cx", None, 2, 1, 5, false),
+            ("><x", short, 1, 1, 0, true),
+            ("><cx", short, 1, 1, 0, false),
+            (">c<x", None, 1, 1, 0, true),
+            (">cx", None, 1, 0, 5, false),
+            (">x", early, 1, 0, 5, true),
+            (">r", early, 1, 0, 5, true),
+            ("><r", Some(AttemptOutcome::RESET_AFTER_REPLY), 1, 1, 0, true),
         ] {
-            let series =
-                ExchangeTable::default().series(ExchangeLabels::of_connection("web", "db"));
-            series.counts().judged.get_or_insert_default();
-            let mut turns = AllTurns::open(series.clone(), None);
+            let table = ExchangeTable::default();
+            let series = || table.series(ExchangeLabels::of_connection("web", "db"));
+            series().counts().judged.get_or_insert_default();
+            let mut turns = AllTurns::open(series(), None);
             turns.opened_at += Duration::from_secs(60);
-            events.chars().for_each(|event| match event {
-                '>' => turns.sent(5),
-                '<' => turns.received(5),
-                'x' => turns.close(Closer::Callee),
-                _ => turns.close(Closer::CalleeReset),
-            });
+            for event in events.chars() {
+                match event {
+                    '>' => turns.sent(5),
+                    '<' => turns.received(7),
+                    'c' => turns.close(Closer::Caller),
+                    'x' => turns.close(Closer::Callee),
+                    _ => turns.close(Closer::CalleeReset),
+                }
+                turns.sent_at = turns.opened_at;
+            }
             drop(turns);
-            let judged = series.counts().judged.take().unwrap().sample;
-            let outcomes = Vec::from_iter(judged.outcomes.iter().map(|it| (it.outcome, it.code)));
-            assert_eq!(outcomes, [expected], "{events}");
+            let (mut end, mut expected) = (ConnectionEnd::default(), ConnectionEnds::default());
+            (end.messages, end.replies, end.unanswered_bytes) = (messages, replies, unanswered);
+            (end.is_by_instance, end.is_reset) = (is_by_instance, events.contains('r'));
+            end.received_bytes = 7 * events.matches('<').count() as u64;
+            expected.open();
+            expected.record(end);
+            let judged = series().counts().judged.take().unwrap();
+            let outcomes = judged.sample.outcomes.iter().map(|it| (it.outcome, it.code));
+            assert_eq!(Vec::from_iter(outcomes), Vec::from_iter(outcome), "{events}");
+            assert_eq!(judged.ends, expected, "{events}");
+            (0..PAST_PERIODS_MAX).for_each(|_| drop(table.take()));
+            assert_eq!(series().counts().past.as_deref(), Some(&expected), "{events}");
+            table.take();
+            assert_eq!(series().counts().past, None, "{events}");
         }
     }
 

@@ -34,16 +34,16 @@ struct Traffic {
     spread: f64,
 }
 
-struct Simulation {
-    state: ClusterState,
-    record: RolloutRecord,
-    analysis: CanaryAnalysis,
-    now: u64,
-    message: String,
+pub(super) struct Simulation {
+    pub(super) state: ClusterState,
+    pub(super) record: RolloutRecord,
+    pub(super) analysis: CanaryAnalysis,
+    pub(super) now: u64,
+    pub(super) message: String,
 }
 
 impl Simulation {
-    fn new(state: &ClusterState) -> Self {
+    pub(super) fn new(state: &ClusterState) -> Self {
         let (record, message) = (record(state), String::new());
         Self {
             state: state.clone(),
@@ -54,7 +54,7 @@ impl Simulation {
         }
     }
 
-    fn report(&mut self, counts: Comparison, rows: Vec<SliceRow>) {
+    pub(super) fn report(&mut self, counts: Comparison, rows: Vec<SliceRow>) {
         self.now += REPORT_MS;
         let Self { state, record, analysis, now, .. } = self;
         let own = |row| SliceRow { service: "orders".to_owned(), run: record.run, ..row };
@@ -124,7 +124,7 @@ impl Simulation {
     }
 }
 
-fn choose<T: Copy>(rng: &mut TestRng, all: &[T]) -> T {
+pub(super) fn choose<T: Copy>(rng: &mut TestRng, all: &[T]) -> T {
     all[rng.below(all.len() as u64) as usize]
 }
 
@@ -315,44 +315,24 @@ fn canary_with_all_traffic_is_compared_with_the_past() {
     assert_eq!([phase(ServerError, 80, None), phase(Abandoned, 80, None)], [Progressing, Promoted]);
     // The earlier closes may have followed replies, and nothing earlier counts resets of attempts.
     assert_eq!(phase(ClosedEarly, 80, Some(100)), RolledBack);
+    // A long conversation may end with a last word.
+    assert_eq!(phase(Dropped, 100, Some(100)), Promoted);
     assert_eq!(phase(Reset, 80, Some(80)), Progressing);
 }
 
 #[test]
-fn tcp_canary_that_cuts_connections_short_more_often_or_sooner_is_stopped() {
-    let traffic = Traffic { rate: 3, routes: 0, spread: 1.0 };
-    // The share and the replies on stable and on the canary, the first step at which they differ,
-    // and the phase and step in the end. A new leader likewise has no past at a single step.
-    for (steps, sides, from_step, expected) in [
-        ("50, 100", [(0.0, 1), (0.9, 1)], 1, (RolledBack, 1)),
-        ("50, 100", [(0.0, 1), (0.9, 30)], 2, (RolledBack, 2)),
-        ("50, 100", [(0.9, 3), (0.9, 2)], 1, (RolledBack, 1)),
-        ("50, 100", [(0.0, 1), (0.25, 3)], 1, (Progressing, 1)),
-        ("50, 100", [(0.0, 1), (0.25, 3)], 2, (Progressing, 2)),
-        ("100", [(0.0, 1), (0.25, 3)], 1, (Progressing, 1)),
-        ("100", [(0.0, 1), (0.03, 1)], 1, (Promoted, 1)),
-        ("50, 100", [(0.0, 1), (0.03, 1)], 1, (Promoted, 2)),
-        ("50, 100", [(0.5, 3), (0.6, 3)], 1, (Promoted, 2)),
-        ("50, 100", [(0.9, 3), (0.9, 3)], 1, (Promoted, 2)),
-        ("50, 100", [(0.9, 3), (0.9, 4)], 1, (Promoted, 2)),
-    ] {
-        let keys = format!("steps = [{steps}]\nevery = '60s'\ngates = ['errors < 5%']\n");
-        let state = cluster(&keys);
-        for seed in 1..=5 {
-            // Stable has had no request for a while once the canary has all traffic.
-            let mut since_stable = 0;
-            let end = Simulation::new(&state).run(&mut TestRng(seed), traffic, |request| {
-                since_stable = if request.is_canary { since_stable + 1 } else { 0 };
-                let differs = request.is_canary && (from_step == 1 || since_stable > 20);
-                let (share, replies) = sides[usize::from(differs)];
-                let replies = if request.chance < share { replies } else { 0 };
-                let is_short = request.chance < f64::max(sides[0].0, sides[1].0);
-                (is_short.then_some(AttemptOutcome::cut_short(replies)), 1.0)
-            });
-            let context = format!("{steps}, {sides:?}, seed {seed}: {}", end.message);
-            assert_eq!((end.record.phase, end.record.step), expected, "{context}");
-            assert_eq!(end.message.contains("last message"), expected.0 != Promoted, "{context}");
-        }
+fn apparent_difference_is_a_hold_once_the_last_step_has_waited_for_more() {
+    let mut simulation = Simulation::new(&cluster("steps = [50, 100]\nevery = '10s'\n"));
+    simulation.record.act(Promote, UnixMillis(0)).unwrap();
+    simulation.report(Comparison::default(), Vec::new());
+    let rows = [(None, 2_000, 0), (Some("a/two"), 36, 4)];
+    let rows = rows.map(|(canary, good, bad)| connection(canary, good, bad, Dropped));
+    simulation.report(Comparison { stable: counts(400, 0), canary: counts(400, 0) }, rows.to_vec());
+    let Simulation { state, record, analysis, now, .. } = &mut simulation;
+    for (later_ms, is_held) in [(0, false), (20_000, true)] {
+        let next = analysis.decide(state, record, HEALTHY, *now + later_ms);
+        assert_eq!((next.action, next.is_held), (None, is_held), "{}", next.message);
+        assert!(next.message.starts_with("waiting for more evidence"), "{}", next.message);
     }
 }
 
