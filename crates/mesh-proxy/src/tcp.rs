@@ -189,11 +189,12 @@ impl<T> CountedIo<T> {
         self.turns.iter_mut().for_each(|turns| turns.close(closer));
     }
 
-    fn note_write(&mut self, wrote: &Poll<io::Result<usize>>) {
+    /// Notes a write that began with `first`.
+    fn note_write(&mut self, wrote: &Poll<io::Result<usize>>, first: &[u8]) {
         match wrote {
             Poll::Ready(Ok(len)) => {
                 self.activity.add(*len);
-                self.turns.iter_mut().for_each(|turns| turns.received(*len));
+                self.turns.iter_mut().for_each(|turns| turns.received_from(first, *len));
             }
             Poll::Ready(Err(_)) => self.note_close(Closer::Caller),
             Poll::Pending => {}
@@ -298,7 +299,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for CountedIo<T> {
         let len = buf.filled().len() - before;
         this.activity.add(len);
         match &mut this.turns {
-            Some(turns) if len > 0 => turns.sent(len),
+            Some(turns) if len > 0 => turns.sent_bytes(&buf.filled()[before..]),
             Some(turns) if read.is_ready() => turns.close(Closer::Caller),
             Some(_) | None => {}
         }
@@ -312,7 +313,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write(cx, buf);
-        this.note_write(&wrote);
+        this.note_write(&wrote, buf);
         wrote
     }
 
@@ -331,7 +332,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
-        this.note_write(&wrote);
+        this.note_write(&wrote, bufs.first().map_or(&[], |first| first));
         wrote
     }
 

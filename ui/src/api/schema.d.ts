@@ -3980,7 +3980,7 @@ export interface components {
         /** @description Counts of TCP connections by what had been sent when they ended. */
         EndClasses: {
             /**
-             * @description By the number of the unanswered message.
+             * @description By the number of the unanswered message, or 0 if the instance has sent nothing.
              * @default []
              */
             messages?: number[];

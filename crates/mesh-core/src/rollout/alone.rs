@@ -136,6 +136,12 @@ impl AloneTally {
         let [resets, usual_resets] = [canary, &self.stable]
             .map(|side| (count(&side.attempts, &[Reset]), side.attempts.count));
         let (of, early) = (past.count, "were closed without a reply");
+        // One hang ends a TCP conversation, however many replies came before it.
+        let most_waits = match (calls.connections, of) {
+            (opened @ 1.., 1..) => MOST * (opened as f64 / calls.count as f64).min(1.0),
+            _ => MOST,
+        };
+        let waits = (waits, of.max(waits));
         let resets = match ends.is_known() && self.stable.attempts.count < OWN_PAST_MIN {
             true => canary.ends.more_resets(ends).map(|text| (Clear, text)),
             false => rise(if_known(&self.stable.attempts), "were reset", resets, usual_resets, 0.0),
@@ -147,7 +153,7 @@ impl AloneTally {
             rise(Clear, "failed", failed, (past.failed(), of), if of > 0 { 0.0 } else { MOST }),
             rise(if_known(&past), early, closed, (usual_closes, of), 0.0),
             // A connection on which callers only send waits, and ends no exchange.
-            rise(if_known(&past), "got no reply in time", unanswered, (waits, of.max(waits)), MOST),
+            rise(if_known(&past), "got no reply in time", unanswered, waits, most_waits),
             resets,
         ]
     }

@@ -38,7 +38,7 @@ pub struct ConnectionEnd {
     pub unanswered_bytes: u64,
     /// All bytes from the instance.
     pub received_bytes: u64,
-    /// Whether the instance has closed or reset the connection before the caller had finished.
+    /// Whether the instance has ended the connection, or has left the caller waiting.
     pub is_by_instance: bool,
     /// Whether the instance has reset it.
     pub is_reset: bool,
@@ -63,7 +63,7 @@ pub struct ConnectionEnds {
 #[serde(default)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 struct EndClasses {
-    /// By the number of the unanswered message.
+    /// By the number of the unanswered message, or 0 if the instance has sent nothing.
     messages: Vec<u64>,
     /// By the size of the unanswered write, unless it is of the first message.
     writes: Vec<u64>,
@@ -202,12 +202,16 @@ impl ConnectionEnds {
             odd.map(|(_, count)| *count).fold(0, u64::saturating_add)
         });
         let mut kinds = vec![
-            kind(messages(1..2), "ended with the caller's first message unanswered".to_owned()),
+            kind(messages(0..1), "ended without any reply".to_owned()),
+            kind(messages(0..2), "ended with the caller's first message unanswered".to_owned()),
             kind(messages(2..MESSAGES_MAX + 1), UNANSWERED.to_owned()),
-            kind(odd_writes, format!("{UNANSWERED} and of an unusual size")),
+            kind(odd_writes, "ended with an unanswered message of an unusual size".to_owned()),
         ];
-        kinds.extend((3..own.messages.len() + 1).map(|next| {
-            kind(messages(2..next), format!("{UNANSWERED}, and before message {next}"))
+        kinds.extend((2..own.messages.len()).map(|last| {
+            kind(
+                messages(2..last + 1),
+                format!("ended with one of the caller's first {last} messages unanswered"),
+            )
         }));
         // One class lies between both sides, so a few bytes less change nothing.
         kinds.extend((1..=own.received.len()).map(|class| Kind {
@@ -225,7 +229,8 @@ impl ConnectionEnds {
 
 impl EndClasses {
     fn record_unanswered(&mut self, end: ConnectionEnd) {
-        add_at(&mut self.messages, usize::from(end.messages).min(MESSAGES_MAX), 1);
+        let message = if end.replies == 0 { 0 } else { usize::from(end.messages) };
+        add_at(&mut self.messages, message.min(MESSAGES_MAX), 1);
         if end.messages > 1 {
             add_at(&mut self.writes, (end.unanswered_bytes % WRITE_CLASSES) as usize, 1);
         }

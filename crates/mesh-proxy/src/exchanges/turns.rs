@@ -72,11 +72,40 @@ impl TurnTimer {
         }
     }
 
+    /// Like [`sent`](Self::sent), for `bytes` that may close a TLS session.
+    pub(crate) fn sent_bytes(&mut self, bytes: &[u8]) {
+        match &mut self.0 {
+            Turns::All(all) if is_tls_alert(bytes) => all.alert(bytes.len(), Closer::Caller),
+            _ => self.sent(bytes.len()),
+        }
+    }
+
+    /// Like [`received`](Self::received), for `bytes` that begin with `first`.
+    pub(crate) fn received_from(&mut self, first: &[u8], bytes: usize) {
+        match &mut self.0 {
+            Turns::All(all) if bytes == first.len() && is_tls_alert(first) => {
+                all.alert(bytes, Closer::Callee);
+            }
+            _ => self.received(bytes),
+        }
+    }
+
     /// Notes that one side has closed. The first to do so decides the outcome.
     pub(crate) fn close(&mut self, closer: Closer) {
         if let Turns::All(all) = &mut self.0 {
             all.close(closer);
         }
+    }
+}
+
+/// Returns whether `bytes` are one TLS record with an alert, such as `close_notify`. In TLS 1.3, only
+/// its size tells an alert from data (RFC 8446, section 5.2).
+fn is_tls_alert(bytes: &[u8]) -> bool {
+    match *bytes {
+        [21, 3, _, 0, size, ..] | [23, 3, 3, 0, size @ 19, ..] => {
+            bytes.len() == 5 + usize::from(size)
+        }
+        _ => false,
     }
 }
 
@@ -140,8 +169,10 @@ struct AllTurns {
     unanswered_max: u64,
     backlog: Option<Box<Backlog>>,
     is_closing: bool,
-    /// The caller has closed first with a reply due, which may be a half-close.
+    /// The caller has half-closed after its only message, or has given up waiting for a reply.
     awaits_reply: bool,
+    /// Whose TLS alert has come first since the last data.
+    alerter: Option<Closer>,
     gate: Option<Arc<GateAttempt>>,
 }
 
@@ -174,6 +205,7 @@ impl AllTurns {
             backlog: None,
             is_closing: false,
             awaits_reply: false,
+            alerter: None,
             gate,
         }
     }
@@ -185,7 +217,9 @@ impl AllTurns {
         counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
         self.sent_at = now;
         self.unanswered += 1;
-        self.end.messages = self.end.messages.saturating_add(u8::from(self.unanswered == 1));
+        self.end.messages =
+            self.end.messages.saturating_add(u8::from(self.end.unanswered_bytes == 0));
+        self.alerter.take_if(|alerter| *alerter == Closer::Caller);
         self.end.unanswered_bytes = bytes as u64;
         if self.unanswered == 1 || bytes > PIPELINED_BYTES_MAX {
             self.asked_at = now;
@@ -218,7 +252,7 @@ impl AllTurns {
         counts.sample.received += bytes as u64;
         let now = Instant::now();
         counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
-        self.end.unanswered_bytes = 0;
+        (self.end.unanswered_bytes, self.alerter) = (0, None);
         self.end.received_bytes += bytes as u64;
         let requests = std::mem::take(&mut self.unanswered);
         let is_late = (requests > 1 || self.backlog.is_some())
@@ -236,13 +270,31 @@ impl AllTurns {
         }
     }
 
+    /// Notes a TLS alert `from` one side. For the end, an alert is a close and no message.
+    fn alert(&mut self, bytes: usize, from: Closer) {
+        let (mut end, first) = (self.end, self.alerter);
+        if from == Closer::Caller {
+            self.note_leaving();
+            self.sent(bytes);
+        } else {
+            self.received(bytes);
+        }
+        end.replies = self.end.replies;
+        (self.end, self.alerter) = (end, first.or((!self.is_closing).then_some(from)));
+    }
+
+    fn note_leaving(&mut self) {
+        self.awaits_reply |= self.end.unanswered_bytes > 0
+            && (self.end.messages == 1 || self.sent_at.elapsed() >= GAVE_UP_AFTER);
+    }
+
     fn close(&mut self, closer: Closer) {
         if std::mem::replace(&mut self.is_closing, true) {
             return;
         }
         self.end.is_by_instance = closer != Closer::Caller;
         self.end.is_reset = closer == Closer::CalleeReset;
-        self.awaits_reply = closer == Closer::Caller && self.unanswered > 0;
+        self.note_leaving();
         let is_early = self.opened_at.elapsed() < EARLY;
         let waited = self.wait.map(|_| self.sent_at.elapsed());
         let (outcome, time) = match (closer, waited) {
@@ -279,8 +331,7 @@ impl Drop for AllTurns {
         end_wait(&mut counts, self.wait);
         counts.sample.open -= 1;
         let mut end = self.end;
-        // A caller that half-closes after its only message leaves the end to the callee.
-        end.is_by_instance |= self.awaits_reply && end.messages == 1 && end.replies > 0;
+        end.is_by_instance |= self.awaits_reply || self.alerter == Some(Closer::Callee);
         counts.past.iter_mut().for_each(|past| past.record(end));
         // No exchange of a TCP connection has this outcome, so the sessions' ends are counted apart.
         let admits = |gate: &GateAttempt| gate.admits(Some(AttemptOutcome::Unknown), None);
@@ -330,9 +381,10 @@ mod tests {
 
     #[test]
     fn end_is_judged_by_the_messages_and_outlasts_idle_periods() {
-        use AttemptOutcome::{ClosedEarly, ShortLived};
+        use AttemptOutcome::{Abandoned, ClosedEarly, ShortLived};
         let (short, early) = (Some((ShortLived, 0)), Some((ClosedEarly, 0)));
         // The caller writes (>) or closes (c), and the callee writes (<), closes (x) or resets (r).
+        // The caller waits (w) or sends a TLS alert (a), or the callee does (A).
         // Then the outcome, the messages, the replies, the unanswered bytes and who has ended it.
         for (events, outcome, messages, replies, unanswered, is_by_instance) in [
             ("<>x", short, 1, 1, 5, true),
@@ -343,7 +395,12 @@ mod tests {
             ("><x", short, 1, 1, 0, true),
             ("><cx", short, 1, 1, 0, false),
             (">c<x", None, 1, 1, 0, true),
-            (">cx", None, 1, 0, 5, false),
+            (">cx", None, 1, 0, 5, true),
+            ("><>wc", Some((Abandoned, 0)), 2, 1, 5, true),
+            ("><>Aac", None, 2, 2, 5, true),
+            ("><>Ax", short, 2, 2, 5, true),
+            ("><aAc", short, 1, 2, 0, false),
+            ("><>wac", None, 2, 1, 5, true),
             (">x", early, 1, 0, 5, true),
             (">r", early, 1, 0, 5, true),
             ("><r", Some(AttemptOutcome::RESET_AFTER_REPLY), 1, 1, 0, true),
@@ -358,10 +415,14 @@ mod tests {
                     '>' => turns.sent(5),
                     '<' => turns.received(7),
                     'c' => turns.close(Closer::Caller),
+                    'a' => turns.alert(24, Closer::Caller),
+                    'A' => turns.alert(24, Closer::Callee),
+                    'w' => {}
                     'x' => turns.close(Closer::Callee),
                     _ => turns.close(Closer::CalleeReset),
                 }
-                turns.sent_at = turns.opened_at;
+                let long_ago = Instant::now().checked_sub(GAVE_UP_AFTER).unwrap();
+                turns.sent_at = if event == 'w' { long_ago } else { turns.opened_at };
             }
             drop(turns);
             let (mut end, mut expected) = (ConnectionEnd::default(), ConnectionEnds::default());
@@ -379,6 +440,14 @@ mod tests {
             table.take();
             assert_eq!(series().counts().past, None, "{events}");
         }
+    }
+
+    #[test]
+    fn only_a_whole_record_of_an_alert_is_one() {
+        let record = |kind, size: u8| [vec![kind, 3, 3, 0, size], vec![0; size.into()]].concat();
+        assert!([record(21, 2), record(21, 26), record(23, 19)].iter().all(|it| is_tls_alert(it)));
+        let others = [record(23, 20), record(22, 19), record(23, 19).repeat(2), vec![21, 3]];
+        assert!(!others.iter().any(|it| is_tls_alert(it)));
     }
 
     #[test]

@@ -184,3 +184,28 @@ fn pool_on_stable_holds_a_canary_that_cuts_conversations_short() {
     let (certainty, text) = canary.cut_short(&pool, "on stable", 1).unwrap();
     assert_eq!(certainty, slice_verdict::Certainty::Probable, "{text}");
 }
+
+#[test]
+fn only_a_greeting_excuses_an_unanswered_first_message() {
+    let ends = |replies, unanswered_bytes| {
+        let mut ends = ConnectionEnds::default();
+        let end = ConnectionEnd { messages: 1, is_by_instance: true, ..ConnectionEnd::default() };
+        (0..40).for_each(|_| ends.record(ConnectionEnd { replies, unanswered_bytes, ..end }));
+        ends
+    };
+    let found = [0, 1].map(|replies| ends(replies, 9).cut_short(&ends(1, 0), "on stable", 1));
+    let text = "40 of 40 connections ended without any reply, and on stable 0 of 40".to_owned();
+    assert_eq!(found, [Some((slice_verdict::Certainty::Clear, text)), None]);
+}
+
+#[test]
+fn canary_with_all_traffic_that_hangs_at_a_later_message_is_rolled_back() {
+    let mut run = Simulation::new(&cluster("steps = [100]\n"));
+    run.record.act(Promote, UnixMillis(0)).unwrap();
+    run.analysis.signals.before.served.count = 400;
+    let mut row = SliceRow { canary: Some("a/two".to_owned()), ..SliceRow::default() };
+    (row.sample.connections, row.sample.count) = (100, 200);
+    row.sample.record((AttemptOutcome::Hanging, 0), 100);
+    run.report(Comparison::default(), vec![row]);
+    assert_eq!(run.record.phase, RolledBack, "{}", run.message);
+}
