@@ -1,8 +1,9 @@
 //! Finds a TCP canary that ends conversations where stable does not, without reading them.
 //!
-//! Many servers also close after a last word such as `QUIT`. A crash differs from that in the number
-//! or the size of the unanswered message, or in how much the caller has received. Chance decides
-//! which side closes first, so the ends that the canary caused are compared with all of stable's.
+//! Many servers also close after a last word such as `QUIT`. A crash differs from that in the
+//! number or the size of the unanswered message, or in how much the caller has received. Chance
+//! decides which side closes first, so the ends that the canary caused are compared with all of
+//! stable's.
 
 use std::ops::Range;
 

@@ -22,6 +22,8 @@ const GAVE_UP_AFTER: Duration = Duration::from_millis(250);
 const REPLIES_MIN: u8 = 8;
 /// A larger write is part of an upload, to which no reply is due yet.
 const PIPELINED_BYTES_MAX: usize = 1024;
+/// How a handshake record of TLS 1.2 and 1.3 begins.
+const TLS_HANDSHAKE: [u8; 3] = [22, 3, 3];
 
 /// Who ends a connection, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,14 +66,6 @@ impl TurnTimer {
         }
     }
 
-    /// Notes `bytes` from the callee.
-    pub(crate) fn received(&mut self, bytes: usize) {
-        match &mut self.0 {
-            Turns::All(all) => all.received(bytes),
-            Turns::First(first) => first.end(),
-        }
-    }
-
     /// Like [`sent`](Self::sent), for `bytes` that may close a TLS session.
     pub(crate) fn sent_bytes(&mut self, bytes: &[u8]) {
         match &mut self.0 {
@@ -80,13 +74,17 @@ impl TurnTimer {
         }
     }
 
-    /// Like [`received`](Self::received), for `bytes` that begin with `first`.
+    /// Notes `bytes` from the callee that begin with `first`.
     pub(crate) fn received_from(&mut self, first: &[u8], bytes: usize) {
         match &mut self.0 {
             Turns::All(all) if bytes == first.len() && is_tls_alert(first) => {
                 all.alert(bytes, Closer::Callee);
             }
-            _ => self.received(bytes),
+            Turns::All(all) => {
+                all.is_in_handshake |= first.starts_with(&TLS_HANDSHAKE);
+                all.received(bytes);
+            }
+            Turns::First(turn) => turn.end(),
         }
     }
 
@@ -98,8 +96,8 @@ impl TurnTimer {
     }
 }
 
-/// Returns whether `bytes` are one TLS record with an alert, such as `close_notify`. In TLS 1.3, only
-/// its size tells an alert from data (RFC 8446, section 5.2).
+/// Returns whether `bytes` are one TLS record with an alert, such as `close_notify`. In TLS 1.3,
+/// only its size tells an alert from data (RFC 8446, section 5.2).
 fn is_tls_alert(bytes: &[u8]) -> bool {
     match *bytes {
         [21, 3, _, 0, size, ..] | [23, 3, 3, 0, size @ 19, ..] => {
@@ -173,6 +171,8 @@ struct AllTurns {
     awaits_reply: bool,
     /// Whose TLS alert has come first since the last data.
     alerter: Option<Closer>,
+    /// The last reply is part of a TLS handshake, whose size says nothing about the conversation.
+    is_in_handshake: bool,
     gate: Option<Arc<GateAttempt>>,
 }
 
@@ -206,6 +206,7 @@ impl AllTurns {
             is_closing: false,
             awaits_reply: false,
             alerter: None,
+            is_in_handshake: false,
             gate,
         }
     }
@@ -221,6 +222,9 @@ impl AllTurns {
             self.end.messages.saturating_add(u8::from(self.end.unanswered_bytes == 0));
         self.alerter.take_if(|alerter| *alerter == Closer::Caller);
         self.end.unanswered_bytes = bytes as u64;
+        if std::mem::take(&mut self.is_in_handshake) {
+            self.end.received_bytes = 0;
+        }
         if self.unanswered == 1 || bytes > PIPELINED_BYTES_MAX {
             self.asked_at = now;
         }
@@ -333,7 +337,7 @@ impl Drop for AllTurns {
         let mut end = self.end;
         end.is_by_instance |= self.awaits_reply || self.alerter == Some(Closer::Callee);
         counts.past.iter_mut().for_each(|past| past.record(end));
-        // No exchange of a TCP connection has this outcome, so the sessions' ends are counted apart.
+        // No TCP exchange has this outcome, so the sessions' ends are counted apart.
         let admits = |gate: &GateAttempt| gate.admits(Some(AttemptOutcome::Unknown), None);
         if let Some(judged) = &mut counts.judged
             && (!end.is_by_instance || self.gate.as_deref().is_none_or(admits))
@@ -443,6 +447,17 @@ mod tests {
     }
 
     #[test]
+    fn tls_handshake_does_not_count_as_received() {
+        let series = ExchangeTable::default().series(ExchangeLabels::of_connection("web", "db"));
+        let mut timer = TurnTimer::open(series, None);
+        for (first, bytes) in [(TLS_HANDSHAKE, 5_000), ([23, 3, 3], 300), ([23, 3, 3], 40)] {
+            timer.sent(100);
+            timer.received_from(&first, bytes);
+        }
+        assert!(matches!(&timer.0, Turns::All(all) if all.end.received_bytes == 340));
+    }
+
+    #[test]
     fn only_a_whole_record_of_an_alert_is_one() {
         let record = |kind, size: u8| [vec![kind, 3, 3, 0, size], vec![0; size.into()]].concat();
         assert!([record(21, 2), record(21, 26), record(23, 19)].iter().all(|it| is_tls_alert(it)));
@@ -458,7 +473,7 @@ mod tests {
             let mut timer = TurnTimer::open(series, None);
             for _ in 0..replies {
                 timer.sent(30);
-                timer.received(5);
+                timer.received_from(b"hello", 5);
             }
             timer.sent(bytes);
             table.take();
