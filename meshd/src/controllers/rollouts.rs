@@ -242,6 +242,8 @@ impl RolloutController {
         let ((table, _), now) = (self.lock(), self.agents.now().0);
         let warning = |(service, (since, reason)): (&ServiceName, &(u64, String))| {
             let reason = reason.trim_start_matches("holding, because ");
+            // The warning has its own remedy.
+            let reason = reason.split_once("; run `").map_or(reason, |(cause, _)| cause);
             let message = format!("the rollout of {service} is held: {reason}");
             let fix = remedy::end_hold(service).into();
             let warning = Condition::warning("rollout_held", Some(service.clone()), message, fix);

@@ -3626,17 +3626,21 @@ export interface components {
             /**
              * @description Those that either side has ended.
              * @default {
+             *       "answered": 0,
              *       "messages": [],
              *       "received": [],
+             *       "silent": 0,
              *       "writes": []
              *     }
              */
             all?: components["schemas"]["EndClasses"];
             /**
-             * @description Those that the instance has ended.
+             * @description Those that the instance has ended, or on which it has left the caller waiting.
              * @default {
+             *       "answered": 0,
              *       "messages": [],
              *       "received": [],
+             *       "silent": 0,
              *       "writes": []
              *     }
              */
@@ -3980,15 +3984,27 @@ export interface components {
         /** @description Counts of TCP connections by what had been sent when they ended. */
         EndClasses: {
             /**
+             * Format: uint64
+             * @description Those in which the instance has spoken last.
+             * @default 0
+             */
+            answered?: number;
+            /**
              * @description By the number of the unanswered message, or 0 if the instance has sent nothing.
              * @default []
              */
             messages?: number[];
             /**
-             * @description By the bytes received, with two classes for each binary digit.
+             * @description By the bytes received, with four classes for each binary digit.
              * @default []
              */
             received?: number[];
+            /**
+             * Format: uint64
+             * @description Those that ended after the instance had been silent for a while.
+             * @default 0
+             */
+            silent?: number;
             /**
              * @description By the size of the unanswered write, unless it is of the first message.
              * @default []

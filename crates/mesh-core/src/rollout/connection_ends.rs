@@ -6,6 +6,7 @@
 //! stable's.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,9 @@ use crate::evidence::{evidence, excess_evidence, highest_plausible_share, thresh
 const MESSAGES_MAX: usize = 16;
 /// Sizes of writes are counted by their remainder, which tells most of them apart.
 const WRITE_CLASSES: u64 = 61;
-const CLASSES: usize = 64;
+const CLASSES: usize = 96;
+/// A caller that closes after this long without a byte from the instance may have timed out.
+const SILENCE: Duration = Duration::from_secs(1);
 /// By how much the canary's share must exceed twice stable's.
 const MARGIN: f64 = 0.05;
 /// From this many connections, the older ones lose half of their weight in an instance's past.
@@ -53,7 +56,7 @@ pub struct ConnectionEnds {
     opened: u64,
     ended: u64,
     resets: u64,
-    /// Those that the instance has ended.
+    /// Those that the instance has ended, or on which it has left the caller waiting.
     by_instance: EndClasses,
     /// Those that either side has ended.
     all: EndClasses,
@@ -68,8 +71,12 @@ struct EndClasses {
     messages: Vec<u64>,
     /// By the size of the unanswered write, unless it is of the first message.
     writes: Vec<u64>,
-    /// By the bytes received, with two classes for each binary digit.
+    /// By the bytes received, with four classes for each binary digit.
     received: Vec<u64>,
+    /// Those in which the instance has spoken last.
+    answered: u64,
+    /// Those that ended after the instance had been silent for a while.
+    silent: u64,
 }
 
 /// The canary's and stable's connections that have ended in one way.
@@ -86,12 +93,23 @@ impl ConnectionEnds {
         self.opened += 1;
     }
 
+    /// Notes the first close of a connection, after a `silence` since the instance's last bytes.
+    /// This does not wait for the end, which a hung instance would withhold.
+    pub fn close(&mut self, silence: Duration, is_by_caller: bool) {
+        self.by_instance.silent += u64::from(is_by_caller && silence >= SILENCE);
+        self.all.silent += u64::from(silence >= SILENCE / 2);
+    }
+
     /// Counts the `end` of a connection.
     pub fn record(&mut self, end: ConnectionEnd) {
         self.ended += 1;
         self.resets += u64::from(end.is_reset);
         let is_answered = end.unanswered_bytes == 0;
-        let received = end.received_bytes.saturating_pow(2).checked_ilog2().unwrap_or(0) as usize;
+        let power = u128::from(end.received_bytes).saturating_pow(4);
+        let received = (power.checked_ilog2().unwrap_or(0) as usize).min(CLASSES - 1);
+        self.all.answered += u64::from(is_answered);
+        let is_within_conversation = is_answered && end.messages > 1;
+        self.by_instance.answered += u64::from(end.is_by_instance && is_within_conversation);
         add_at(&mut self.all.received, received, 1);
         if !is_answered {
             self.all.record_unanswered(end);
@@ -136,15 +154,19 @@ impl ConnectionEnds {
             add_all(&mut own.messages, &more.messages, MESSAGES_MAX + 1);
             add_all(&mut own.writes, &more.writes, CLASSES);
             add_all(&mut own.received, &more.received, CLASSES);
+            own.answered = own.answered.saturating_add(more.answered);
+            own.silent = own.silent.saturating_add(more.silent);
         }
     }
 
     /// Reduces the weight by `factor`. What was rare does not disappear.
     pub(super) fn scale(&mut self, factor: f64) {
         let classes = [&mut self.by_instance, &mut self.all].into_iter();
-        let classes = classes.flat_map(|it| [&mut it.messages, &mut it.writes, &mut it.received]);
-        for count in classes.flatten().chain([&mut self.opened, &mut self.ended, &mut self.resets])
-        {
+        let classes = classes.flat_map(|it| {
+            let lists = [&mut it.messages, &mut it.writes, &mut it.received].into_iter();
+            lists.flatten().chain([&mut it.answered, &mut it.silent])
+        });
+        for count in classes.chain([&mut self.opened, &mut self.ended, &mut self.resets]) {
             *count = (*count as f64 * factor).ceil() as u64;
         }
     }
@@ -206,7 +228,17 @@ impl ConnectionEnds {
             kind(messages(0..1), "ended without any reply".to_owned()),
             kind(messages(0..2), "ended with the caller's first message unanswered".to_owned()),
             kind(messages(2..MESSAGES_MAX + 1), UNANSWERED.to_owned()),
-            kind(odd_writes, "ended with an unanswered message of an unusual size".to_owned()),
+            kind(
+                odd_writes,
+                "ended with a message unanswered that is no usual last word".to_owned(),
+            ),
+            kind([own.silent, usual.silent], "were given up after a reply had begun".to_owned()),
+            Kind {
+                counts: [own.answered, usual.answered],
+                what: "were closed before the caller's usual last word".to_owned(),
+                // The canary may have begun to answer that word.
+                limit: Certainty::Probable,
+            },
         ];
         kinds.extend((2..own.messages.len()).map(|last| {
             kind(
@@ -219,7 +251,7 @@ impl ConnectionEnds {
             counts: [within(&own.received, 0..class), within(&usual.received, 0..class + 1)],
             what: format!(
                 "were closed after under {:.0} bytes",
-                (class as f64 / 2.0).exp2().ceil()
+                (class as f64 / 4.0).exp2().ceil()
             ),
             // Shorter replies may be intended.
             limit: Certainty::Probable,

@@ -17,6 +17,8 @@ use crate::state::canaries::GateAttempt;
 const EARLY: Duration = Duration::from_secs(1);
 /// A caller that closes sooner after its last bytes expects no reply, or only half-closes.
 const GAVE_UP_AFTER: Duration = Duration::from_millis(250);
+/// An older connection that its caller closes in silence is probably an idle one of a pool.
+const POOLED_AFTER: Duration = Duration::from_secs(60);
 
 /// After this many replies, a connection is taken for one on which the callee replies.
 const REPLIES_MIN: u8 = 8;
@@ -160,6 +162,8 @@ struct AllTurns {
     sent_at: Instant,
     /// When bytes last moved in either direction.
     active_at: Instant,
+    /// When the callee last sent any.
+    received_at: Option<Instant>,
     /// The end, if it came now.
     end: ConnectionEnd,
     /// The caller's writes since the last reply, and the most that came before any reply.
@@ -199,6 +203,7 @@ impl AllTurns {
             asked_at: opened_at,
             sent_at: opened_at,
             active_at: opened_at,
+            received_at: None,
             end: ConnectionEnd::default(),
             unanswered: 0,
             unanswered_max: 0,
@@ -258,6 +263,7 @@ impl AllTurns {
         counts.note_pause(now - std::mem::replace(&mut self.active_at, now));
         (self.end.unanswered_bytes, self.alerter) = (0, None);
         self.end.received_bytes += bytes as u64;
+        self.received_at = Some(now);
         let requests = std::mem::take(&mut self.unanswered);
         let is_late = (requests > 1 || self.backlog.is_some())
             && Backlog::is_late(&mut self.backlog, self.asked_at.elapsed(), requests, bytes as u64);
@@ -287,6 +293,13 @@ impl AllTurns {
         (self.end, self.alerter) = (end, first.or((!self.is_closing).then_some(from)));
     }
 
+    fn count_silence(&self, is_by_caller: bool) {
+        let Some(silence) = self.received_at.map(|at| at.elapsed()) else { return };
+        let Counts { past, judged, .. } = &mut *self.series.counts();
+        past.iter_mut().for_each(|past| past.close(silence, is_by_caller));
+        judged.iter_mut().for_each(|judged| judged.ends.close(silence, is_by_caller));
+    }
+
     fn note_leaving(&mut self) {
         self.awaits_reply |= self.end.unanswered_bytes > 0
             && (self.end.messages == 1 || self.sent_at.elapsed() >= GAVE_UP_AFTER);
@@ -299,6 +312,7 @@ impl AllTurns {
         self.end.is_by_instance = closer != Closer::Caller;
         self.end.is_reset = closer == Closer::CalleeReset;
         self.note_leaving();
+        self.count_silence(closer == Closer::Caller && self.opened_at.elapsed() < POOLED_AFTER);
         let is_early = self.opened_at.elapsed() < EARLY;
         let waited = self.wait.map(|_| self.sent_at.elapsed());
         let (outcome, time) = match (closer, waited) {
@@ -425,6 +439,7 @@ mod tests {
                     'x' => turns.close(Closer::Callee),
                     _ => turns.close(Closer::CalleeReset),
                 }
+                turns.received_at = turns.received_at.map(|_| turns.opened_at);
                 let long_ago = Instant::now().checked_sub(GAVE_UP_AFTER).unwrap();
                 turns.sent_at = if event == 'w' { long_ago } else { turns.opened_at };
             }
@@ -444,6 +459,19 @@ mod tests {
             table.take();
             assert_eq!(series().counts().past, None, "{events}");
         }
+    }
+
+    #[test]
+    fn silence_is_counted_before_a_hung_callee_closes() {
+        let series = ExchangeTable::default().series(ExchangeLabels::of_connection("web", "db"));
+        let (mut turns, silence) = (AllTurns::open(series.clone(), None), Duration::from_secs(2));
+        turns.received(5);
+        turns.received_at = Instant::now().checked_sub(silence);
+        turns.close(Closer::Caller);
+        let mut expected = ConnectionEnds::default();
+        expected.open();
+        expected.close(silence, true);
+        assert_eq!(series.counts().past.as_deref(), Some(&expected));
     }
 
     #[test]

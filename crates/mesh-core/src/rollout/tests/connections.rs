@@ -209,3 +209,29 @@ fn canary_with_all_traffic_that_hangs_at_a_later_message_is_rolled_back() {
     run.report(Comparison::default(), vec![row]);
     assert_eq!(run.record.phase, RolledBack, "{}", run.message);
 }
+
+#[test]
+fn reply_that_stalls_or_is_cut_off_stops_a_canary() {
+    use slice_verdict::Certainty::{Clear, Probable};
+    let side = |how: (u8, u64, u64, bool, u64)| {
+        let (messages, unanswered_bytes, received_bytes, is_by_instance, silent_s) = how;
+        let mut ends = ConnectionEnds::default();
+        let end = ConnectionEnd { messages, replies: 2, ..ConnectionEnd::default() };
+        for _ in 0..40 {
+            ends.close(std::time::Duration::from_secs(silent_s), !is_by_instance);
+            ends.record(ConnectionEnd { unanswered_bytes, received_bytes, is_by_instance, ..end });
+        }
+        ends
+    };
+    let (quits, idles) = ((3, QUIT_BYTES, 900, false, 0), (2, 0, 900, false, 9));
+    for (stable, canary, expected) in [
+        (quits, (2, 0, 880, false, 3), Some(Clear)),
+        (idles, idles, None),
+        (quits, (2, 0, 880, true, 0), Some(Probable)),
+        ((2, 0, 900, true, 0), (2, 0, 600, true, 0), Some(Probable)),
+        ((2, 0, 900, true, 0), (2, 0, 780, true, 0), None),
+    ] {
+        let found = side(canary).cut_short(&side(stable), "on stable", 1);
+        assert_eq!(found.map(|(certainty, _)| certainty), expected, "{stable:?} {canary:?}");
+    }
+}
