@@ -28,6 +28,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 const MARGIN: f64 = 0.05;
 /// From this many connections, the older ones lose half of their weight in an instance's past.
 const PAST_MAX: u64 = 4_096;
+const EARLY: &str = "were closed before the caller's usual last word";
 const UNANSWERED: &str = "ended with the caller's last message unanswered";
 
 /// How one TCP connection has ended.
@@ -195,13 +196,17 @@ impl ConnectionEnds {
             let (of, usual_of) = (self.opened.max(bad), usual_of.max(usual));
             let share = if usual_of == 0 { 0.0 } else { highest_plausible_share(usual, usual_of) };
             let bound = (2.0 * share + MARGIN).min(share.midpoint(1.0));
-            let against = (bound < 1.0).then(|| evidence(bad, of, bound)).filter(|it| *it > 0.0)?;
+            let against = if bound < 1.0 { evidence(bad, of, bound) } else { 0.0 };
             let differs = usual_of > 0 && excess_evidence((bad, of), (usual, usual_of)) >= step;
+            // A short past makes the bound wide, and at 100% it cannot grow.
+            let is_new = usual == 0
+                && limit == Certainty::Clear
+                && evidence(bad, of, MARGIN) >= STEP_EVIDENCE;
             let certainty = match bad >= BAD_MIN {
                 true if against >= rollback => most.min(limit),
                 true if against >= step => Certainty::Probable,
-                true if differs => Certainty::Apparent,
-                _ => Certainty::Hint,
+                true if differs && (against > 0.0 || is_new) => Certainty::Apparent,
+                _ => (against > 0.0).then_some(Certainty::Hint)?,
             };
             let past = describe_usual(when, (usual, usual_of));
             Some((certainty, bad, format!("{bad} of {of} connections {what}, and {past}")))
@@ -233,12 +238,7 @@ impl ConnectionEnds {
                 "ended with a message unanswered that is no usual last word".to_owned(),
             ),
             kind([own.silent, usual.silent], "were given up after a reply had begun".to_owned()),
-            Kind {
-                counts: [own.answered, usual.answered],
-                what: "were closed before the caller's usual last word".to_owned(),
-                // The canary may have begun to answer that word.
-                limit: Certainty::Probable,
-            },
+            kind([own.answered, usual.answered], EARLY.to_owned()),
         ];
         kinds.extend((2..own.messages.len()).map(|last| {
             kind(

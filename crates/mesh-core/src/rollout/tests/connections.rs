@@ -227,11 +227,30 @@ fn reply_that_stalls_or_is_cut_off_stops_a_canary() {
     for (stable, canary, expected) in [
         (quits, (2, 0, 880, false, 3), Some(Clear)),
         (idles, idles, None),
-        (quits, (2, 0, 880, true, 0), Some(Probable)),
+        (quits, (2, 0, 880, true, 0), Some(Clear)),
         ((2, 0, 900, true, 0), (2, 0, 600, true, 0), Some(Probable)),
         ((2, 0, 900, true, 0), (2, 0, 780, true, 0), None),
     ] {
         let found = side(canary).cut_short(&side(stable), "on stable", 1);
         assert_eq!(found.map(|(certainty, _)| certainty), expected, "{stable:?} {canary:?}");
+    }
+}
+
+#[test]
+fn short_past_does_not_excuse_what_stable_never_did() {
+    let side = |cut, of| {
+        let mut ends = ConnectionEnds::default();
+        for number in 0..of {
+            let (unanswered_bytes, is_by_instance) = (20 * u64::from(number < cut), number < cut);
+            let end = ConnectionEnd { messages: 3, replies: 2, ..ConnectionEnd::default() };
+            ends.open();
+            ends.record(ConnectionEnd { unanswered_bytes, is_by_instance, ..end });
+        }
+        ends
+    };
+    for (cut, of, past, is_held) in [(15, 31, 10, true), (12, 97, 40, true), (5, 97, 40, false)] {
+        let found = side(cut, of).cut_short(&side(0, past), "earlier on stable", 1);
+        let certainty = found.map(|(certainty, _)| certainty);
+        assert_eq!(certainty, is_held.then_some(slice_verdict::Certainty::Apparent), "{cut}");
     }
 }
